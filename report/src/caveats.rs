@@ -47,9 +47,9 @@ pub fn caveats(comparison: &Comparison) -> Vec<String> {
 /// The warning about runs that may have started from each other's `files`.
 pub fn inheritance_warning(files: &str) -> String {
     format!(
-        "Runs with the same seed did not start from the same weights, and these files changed in between: {files}. If the \
-         script continues from them, give it `{{run}}` as its output directory, or delete them and pass `--collect PATH`. \
-         Otherwise, seed it with `{{seed}}`."
+        "Runs with the same seed did not start from the same weights, and these files changed in between: \
+         {files}. If the script continues from them, give it `{{run}}` as its output directory, or delete \
+         them and pass `--collect PATH`. Otherwise, seed it with `{{seed}}`. [unequal-starts]"
     )
 }
 
@@ -73,7 +73,10 @@ fn unequal_conditions(comparison: &Comparison) -> Vec<String> {
             let of_kind = differing.iter().filter(|setting| setting.kind == kind);
             let names = Vec::from_iter(of_kind.map(|setting| setting.name));
             if !names.is_empty() {
-                found.push(format!("The rows {problem}: they differ in {}.", join_list(&names)));
+                found.push(format!(
+                    "The rows {problem}: they differ in {}. [unequal-settings]",
+                    join_list(&names)
+                ));
             }
         }
         if let Some(batch) =
@@ -86,18 +89,22 @@ fn unequal_conditions(comparison: &Comparison) -> Vec<String> {
                 false => "",
             };
             let sizes = batch.describe(&part, &all);
-            found.push(format!("The batch sizes differ ({sizes}), which can decide the ranking.{emulated}"));
+            found.push(format!(
+                "The batch sizes differ ({sizes}), which can decide the ranking.{emulated} [unequal-settings]"
+            ));
         }
         for setting in differing.iter().filter(|setting| CONFOUNDING_SETTINGS.contains(&setting.name)) {
             let values = setting.describe(&part, &all);
             found.push(format!(
-                "The rows differ in {} ({values}), which can decide the ranking.",
+                "The rows differ in {} ({values}), which can decide the ranking. [unequal-settings]",
                 setting.name
             ));
         }
         if !unrecorded.is_empty() {
             let names = join_list(&Vec::from_iter(unrecorded.iter().map(|setting| setting.name)));
-            found.push(format!("Only some rows recorded their {names}, so the others may differ from them."));
+            found.push(format!(
+                "Only some rows recorded their {names}, so the others may differ from them. [missing-records]"
+            ));
         }
         found.retain(|warning| !warnings.contains(warning));
         warnings.extend(found);
@@ -146,7 +153,7 @@ impl CaveatChecker<'_> {
             };
         Some(format!(
             "The rows did not process the same number of examples, from {} to {}, so their final results do not \
-             reflect one budget.{remedy}",
+             reflect one budget.{remedy} [unequal-work]",
             describe(least),
             describe(most)
         ))
@@ -165,7 +172,7 @@ impl CaveatChecker<'_> {
         let starts = Vec::from_iter(BTreeSet::from_iter(starts));
         let warning = "Runs with the same seed did not start from the same weights, which adds noise to the \
                        ranking. Seed the script with `{seed}` or `windlass.seed()`, and check that it loads no \
-                       result of an earlier run.";
+                       result of an earlier run. [unequal-starts]";
         starts.windows(2).any(|pair| pair[0].0 == pair[1].0).then(|| warning.to_owned())
     }
 
@@ -176,8 +183,8 @@ impl CaveatChecker<'_> {
             format!(" In {rows}, the results are identical too, so they are one run and have no interval.")
         });
         Some(format!(
-            "All seeds started from the same weights in {rows}, so the intervals do not cover initialization.{} If the script \
-             fixes its own seed, pass it `{{seed}}`.",
+            "All seeds started from the same weights in {rows}, so the intervals do not cover \
+             initialization.{} If the script fixes its own seed, pass it `{{seed}}`. [ineffective-seeds]",
             copies.unwrap_or_default()
         ))
     }
@@ -186,7 +193,7 @@ impl CaveatChecker<'_> {
         let rows = self.names_matching(|row| row.early_evaluation(self.all).is_some())?;
         Some(format!(
             "In {rows}, training continued after the last evaluation on rank 0, so the final result is not that \
-             of the final model. Evaluate `model.safetensors` in the run directory to get that."
+             of the final model. Evaluate `model.safetensors` in the run directory to get that. [rare-evaluation]"
         ))
     }
 
@@ -194,7 +201,10 @@ impl CaveatChecker<'_> {
         let seeds = |row: &Series| BTreeSet::from_iter(row.runs().iter().map(|run| run.seed));
         let all = BTreeSet::from_iter(self.all.iter().flat_map(seeds));
         self.names_matching(|row| seeds(row) != all).map(|rows| {
-            format!("The rows do not have the same seeds, which decide the initial model and the data order: some are missing in {rows}.")
+            format!(
+                "The rows do not have the same seeds, which decide the initial model and the data order: \
+                 some are missing in {rows}. [unequal-starts]"
+            )
         })
     }
 
@@ -203,7 +213,7 @@ impl CaveatChecker<'_> {
         let mut warnings = Vec::from_iter(self.names_with_run(|run| run.learned_nothing).map(|rows| {
             format!(
                 "Some runs learned nothing, in {rows}: the final model is no better than the initial one, or than \
-                 always predicting the same label."
+                 always predicting the same label. [no-learning]"
             )
         }));
         for row in self.all {
@@ -211,7 +221,7 @@ impl CaveatChecker<'_> {
             if let abandoned @ 1.. = total(|run| run.rounds_abandoned) {
                 let rounds = pluralize(total(|run| run.rounds), "round");
                 warnings.push(format!(
-                    "{} abandoned {abandoned} of {rounds}, which left the model unchanged.",
+                    "{} abandoned {abandoned} of {rounds}, which left the model unchanged. [abandoned-rounds]",
                     row.label
                 ));
             }
@@ -220,8 +230,10 @@ impl CaveatChecker<'_> {
             if !absent.is_empty() {
                 let workers =
                     join_list(&Vec::from_iter(absent.iter().map(|worker| format!("worker {worker}"))));
-                warnings
-                    .push(format!("In {}, {workers} never contributed to the model in some run.", row.label));
+                warnings.push(format!(
+                    "In {}, {workers} never contributed to the model in some run. [absent-worker]",
+                    row.label
+                ));
             }
         }
         warnings
@@ -233,15 +245,17 @@ impl CaveatChecker<'_> {
         let could_be_tuned = |row: &Series| row.mode.tuning.is_none() && privacy::spent(row).is_none();
         if self.all.len() > 1 && self.comparison.rate_choice == LearningRateChoice::Script {
             warnings.push(
-                "The ranking rests on the script's own learning rate, which Windlass has not tuned for each mode. To \
-                 tune it, pass `--lr auto`, and `{lr}` as an argument of the script."
+                "The ranking rests on the script's own learning rate, which Windlass has not tuned for each \
+                 mode. To tune it, pass `--lr auto`, and `{lr}` as an argument of the script. \
+                 [untuned-learning-rate]"
                     .to_owned(),
             );
         } else if let Some(rows) =
             self.names_matching(could_be_tuned).filter(|_| self.all.len() > 1 && !is_swept)
         {
             warnings.push(format!(
-                "The ranking rests on untuned learning rates in {rows}, and may change if they are tuned (see `--lr auto`)."
+                "The ranking rests on untuned learning rates in {rows}, and may change if they are tuned \
+                 (see `--lr auto`). [untuned-learning-rate]"
             ));
         }
         let has_server_optimizer =
@@ -249,7 +263,8 @@ impl CaveatChecker<'_> {
         warnings.extend(self.names_matching(has_server_optimizer).filter(|_| self.all.len() > 1).map(
             |rows| {
                 format!(
-                    "The server optimizer's learning rate is untuned in {rows}; set it with `--server-lr`."
+                    "The server optimizer's learning rate is untuned in {rows}; set it with `--server-lr`. \
+                     [untuned-learning-rate]"
                 )
             },
         ));
@@ -262,7 +277,8 @@ impl CaveatChecker<'_> {
             {
                 let lr = compact_number(row.mode.rate);
                 warnings.push(format!(
-                    "The learning rate of {} ({lr}) is at the edge of the searched grid. Continue from it with `--grid`.",
+                    "The learning rate of {} ({lr}) is at the edge of the searched grid. Continue from it \
+                     with `--grid`. [untuned-learning-rate]",
                     row.label
                 ));
             }
@@ -274,14 +290,16 @@ impl CaveatChecker<'_> {
         self.comparison.target?;
         if self.comparison.shown_metric() != self.comparison.metric {
             return Some(
-                "`--target` is an accuracy, but the runs report only a loss. Add `--metric loss`.".to_owned(),
+                "`--target` is an accuracy, but the runs report only a loss. Add `--metric loss`. \
+                 [missing-metric]"
+                    .to_owned(),
             );
         }
         self.names_matching(|row| row.has_upper_bound()).filter(|_| !self.comparison.target_is_default).map(|rows| {
 let remedy = if self.comparison.metric_sources.is_empty() { "lower `--evaluate-every`" } else { "have the script evaluate more often" };
             format!(
-                "The first evaluation was already past the target in {rows}, so that cost is only an upper bound (≤). \
-                 Choose a harder `--target`, or {remedy}."
+                "The first evaluation was already past the target in {rows}, so that cost is only an upper \
+                 bound (≤). Choose a harder `--target`, or {remedy}. [rare-evaluation]"
             )
         })
     }
@@ -297,7 +315,7 @@ let remedy = if self.comparison.metric_sources.is_empty() { "lower `--evaluate-e
         self.names_matching(is_diluted).map(|rows| {
             format!(
                 "In {rows}, each worker draws its batches from the pooled data of several clients, which is less \
-                 skewed than one client's. For equal skew, set `--clients` to the number of workers."
+                 skewed than one client's. For equal skew, set `--clients` to the number of workers. [diluted-skew]"
             )
         })
     }
@@ -307,9 +325,9 @@ let remedy = if self.comparison.metric_sources.is_empty() { "lower `--evaluate-e
         let describe = |bits: &str| {
             let rows = self.names_matching(|row| row.mode.setting("hash-bits") == Some(bits))?;
             Some(format!(
-                "In {rows}, the weights are a dense variable of 2^{bits} rows (`--hash-bits`) that is sent whole, \
-                 which changes the traffic and lets features collide. Modes that are not federated use an embedding \
-                 table, and send only the rows of each batch."
+                "In {rows}, the weights are a dense variable of 2^{bits} rows (`--hash-bits`) that is sent \
+                 whole, which changes the traffic and lets features collide. Modes that are not federated \
+                 use an embedding table, and send only the rows of each batch. [hash-collisions]"
             ))
         };
         sizes.into_iter().filter_map(describe).collect()
@@ -320,7 +338,7 @@ let remedy = if self.comparison.metric_sources.is_empty() { "lower `--evaluate-e
         self.names_matching(shares_link).map(|rows| {
             format!(
                 "In {rows}, the clients of a worker share its emulated link and its downloads, so the time differs \
-                 from that of separate clients."
+                 from that of separate clients. [distorted-timing]"
             )
         })
     }
@@ -343,7 +361,10 @@ let remedy = if self.comparison.metric_sources.is_empty() { "lower `--evaluate-e
             false => "Times reflect this contention rather than a cluster; `--step-time` emulates one.",
         };
         let cores = pluralize(worst.mode.cores?, "core");
-        Some(format!("Processes outnumber cores in {rows} (up to {} on {cores}). {effect}", processes(worst)))
+        Some(format!(
+            "Processes outnumber cores in {rows} (up to {} on {cores}). {effect} [too-few-cores]",
+            processes(worst)
+        ))
     }
 
     fn missing_records(&self) -> Vec<String> {
@@ -352,7 +373,10 @@ let remedy = if self.comparison.metric_sources.is_empty() { "lower `--evaluate-e
         kinds.sort_unstable();
         kinds.dedup();
         let describe = |what: &&String| {
-            Some(format!("Missing in {}: {what}.", self.names_with_run(|run| run.missing.contains(what))?))
+            Some(format!(
+                "Missing in {}: {what}. [missing-records]",
+                self.names_with_run(|run| run.missing.contains(what))?
+            ))
         };
         kinds.iter().filter_map(describe).collect()
     }

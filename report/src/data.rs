@@ -85,7 +85,7 @@ pub struct Comparison {
     /// For the runs of a study, every validation by every site.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub sites: Vec<SiteResult>,
-    /// Problems that may distort the results, a sentence or two each.
+    /// Problems that may distort the results, each a sentence or two and then its name in brackets.
     #[serde(default)]
     pub warnings: Vec<String>,
 }

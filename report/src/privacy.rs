@@ -8,8 +8,9 @@ use crate::format::{join_list, pluralize};
 use crate::series::Series;
 use crate::table::Column;
 
-const WARNING: &str = "Each ε covers the models of a single run, and a row shows its largest. Several runs on the \
-                       same clients spend more in total. No ε covers this report, or a setting that you choose with it.";
+const WARNING: &str = "Each ε covers the models of a single run, and a row shows its largest. Several runs \
+                       on the same clients spend more in total. No ε covers this report, or a setting that \
+                       you choose with it. [privacy-across-runs]";
 
 /// The weakest guarantee among a row's runs. Those that did not complete count too, as they released models.
 pub(crate) fn spent(row: &Series) -> Option<PrivacySpent> {
@@ -39,7 +40,8 @@ pub(crate) fn lost_rounds(row: &Series) -> Option<String> {
     (lost > 0).then(|| {
         let rounds = pluralize(lost, "round");
         format!(
-            "{} lost {rounds} to failures. A lost round counts toward ε, but does not improve the model.",
+            "{} lost {rounds} to failures. A lost round counts toward ε, but does not improve the model. \
+             [privacy-budget]",
             row.label
         )
     })

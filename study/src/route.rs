@@ -63,7 +63,7 @@ impl Via {
         if self != Self::Udp
             && let ProxySetting::Ignored(problem) = ProxySetting::from_environment(address)
         {
-            notify(&format!("warning: {problem}; connecting without a proxy"));
+            notify(&format!("warning: {problem}; connecting without a proxy [ignored-proxy]"));
         }
     }
 

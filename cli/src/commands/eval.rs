@@ -21,7 +21,8 @@ use crate::run_dir::model_file;
 use crate::ui::format::{percent, pluralize, rating, with_commas};
 
 const OTHER_DATA: &str = "note: the model is evaluated on the given data, not on the run's own test set";
-const TRAINING_DATA: &str = "warning: this file includes the training rows, so this is not a test result\n\
+const TRAINING_DATA: &str = "warning: this file includes the training rows, so this is not a test result \
+                             [test-overlap]\n\
                              hint: omit `--data` to evaluate on the run's test set";
 
 /// Evaluates a run's model and prints its accuracy and loss, or its RMSE.

@@ -43,7 +43,7 @@ pub(super) fn run(flags: &RecommendFlags) -> Outcome<()> {
     match files.test {
         Some(test) if test.exists() => catalog.read(&test, &plan, user).or_exit(Exit::Input)?,
         Some(test) => remark(&format!(
-            "warning: {} is missing, so items that the user rated there may be listed",
+            "warning: {} is missing, so items that the user rated there may be listed [missing-test-file]",
             test.display()
         )),
         None => {}

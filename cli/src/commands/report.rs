@@ -20,9 +20,9 @@ use crate::ui::shell;
 /// The value of a swept setting in the runs that do not have it.
 const UNSET: &str = "default";
 const UNCHECKED_SCRIPT: &str = "Windlass cannot tell whether the data or the modules that your program loads have \
-                                changed between these runs.";
-const MIXED_METRICS: &str = "The runs were ranked by different metrics, so this report uses the accuracy, or else the \
-                             loss. Choose a metric with `--metric`.";
+                                changed between these runs. [missing-records]";
+const MIXED_METRICS: &str = "The runs were ranked by different metrics, so this report uses the accuracy, or \
+                             else the loss. Choose a metric with `--metric`. [missing-metric]";
 
 /// Writes the report of these runs. They are only read.
 pub(super) fn run(flags: ReportFlags) -> Outcome<()> {

@@ -39,7 +39,8 @@ pub(super) async fn run(typed: ServeFlags, given: Given) -> Outcome<()> {
     let address = flags.address.as_deref().unwrap_or_default();
     if StudyDirectory::open(directory).is_ok_and(|earlier| earlier.address() != address) {
         remark(
-            "warning: earlier invitations have the old address\nhint: each member must edit `address` in its invitation, and restart",
+            "warning: earlier invitations have the old address [outdated-invitations]\n\
+             hint: each member must edit `address` in its invitation, and restart",
         );
     }
     let study = StudyDirectory::create(directory, &name_of(directory), address).map_err(failure)?;

@@ -24,6 +24,7 @@ use crate::reporting::RunRecord;
 use crate::run_dir::{BEST_FILE, MODEL_FILE, PLAN_FILE, RunLocation, model_file};
 use crate::ui::format::{pluralize, time};
 use crate::ui::summary::{format_summary, overrun_warning};
+use crate::ui::warning_names::with_name;
 use crate::ui::warnings::{majority_warning, unreported_metric};
 use crate::ui::{print, privacy, remark, remark_once, shell};
 
@@ -90,7 +91,7 @@ pub(super) async fn launch(
         warn_if_never_evaluated(config.settings.optimization.evaluate_every, length);
     }
     let warnings = [
-        overrun_warning(&summary),
+        overrun_warning(&summary).map(|text| with_name(&text, "[distorted-timing]")),
         privacy::budget_warning(&plan, &summary),
         privacy::noise_warning(&summary),
         momentum_warning(&plan, &summary),
@@ -204,7 +205,7 @@ fn metric_warning(plan: &Plan, directory: &Path, summary: &Summary, has_target: 
         true => RunRecord::read(directory).ok()?.unreported_metric()?,
         false => unreported_metric(&plan.ranking_metric(), evaluations)?,
     };
-    Some(format!("{flags} had no effect, because {problem}"))
+    Some(format!("{flags} had no effect, because {problem} [missing-metric]"))
 }
 
 /// A warning if the final model of a dense classifier predicts only the majority class.
@@ -226,9 +227,15 @@ fn overfitting_warning(plan: &Plan, summary: &Summary) -> Option<String> {
         .reduce(|best, next| if metric.prefers(&next.metrics, &best.metrics) { next } else { best })?;
     let (value, epochs) =
         (metric.value_in(&best.metrics)?, best.examples as f64 / plan.data.train_examples as f64);
-    (plan.hashed().is_some() && plan.has_tables() && metric.oriented(value - last) > NOISE * last.abs()).then(|| {
-        format!("the {metric} was {value:.4} after {epochs:.1} epochs, but is {last:.4} for the saved model\nhint: lower `--epochs` or `--lr`")
-    })
+    (plan.hashed().is_some() && plan.has_tables() && metric.oriented(value - last) > NOISE * last.abs()).then(
+        || {
+            format!(
+                "the {metric} was {value:.4} after {epochs:.1} epochs, but is {last:.4} for the saved model \
+                 [final-model-worse]\n\
+                 hint: lower `--epochs` or `--lr`"
+            )
+        },
+    )
 }
 
 fn momentum_warning(plan: &Plan, summary: &Summary) -> Option<String> {
@@ -236,7 +243,7 @@ fn momentum_warning(plan: &Plan, summary: &Summary) -> Option<String> {
     (plan.training.interval.is_some() && has_high_momentum && summary.steps < OUTER_STEPS_MIN).then(|| {
         format!(
             "the workers synchronized only {} times; below {OUTER_STEPS_MIN}, they learn more with \
-             --optimizer nesterov:mu=0.5 or a smaller --sync-every",
+             --optimizer nesterov:mu=0.5 or a smaller --sync-every [few-outer-steps]",
             summary.steps
         )
     })

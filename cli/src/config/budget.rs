@@ -162,8 +162,9 @@ pub(crate) fn warn_if_never_evaluated(evaluate_every: Option<u64>, length: Goal)
     let unit = if let Goal::Rounds(_) = length { "round" } else { "example" };
     if let Some(every) = evaluate_every.filter(|&every| every > length.total()) {
         remark_once(&format!(
-            "warning: `--evaluate-every {every}` counts {unit}s, and the run has only {}, so no model is evaluated during \
-             training\nhint: pass a smaller number of {unit}s",
+            "warning: `--evaluate-every {every}` counts {unit}s, and the run has only {}, so no model is \
+             evaluated during training [rare-evaluation]\n\
+             hint: pass a smaller number of {unit}s",
             pluralize(length.total(), unit)
         ));
     }

@@ -24,6 +24,7 @@ use crate::evaluation::dataset::{self, is_built_in};
 use crate::evaluation::scorer::Scorer;
 use crate::evaluation::sparse::{self, SparseScorer};
 use crate::run_dir::{MODEL_FILE, PLAN_FILE, model_file, read_plan};
+use crate::ui::warning_names::with_name;
 use crate::ui::{remark_once, shell};
 
 /// A complete, checked plan.
@@ -104,7 +105,7 @@ impl RunConfig {
             self.lengthen_short_run(&mut plan);
             self.note_pixel_scaling(&plan);
             if let Some(warning) = plan.data.schema.precision_warning().filter(|_| !self.has_sample) {
-                remark_once(&format!("warning: {warning}"));
+                remark_once(&format!("warning: {}", with_name(&warning, "[feature-scale]")));
             }
         }
         self.warn_if_one_client_per_round(&plan);
@@ -201,8 +202,10 @@ impl RunConfig {
             && initial.data.fingerprint != plan.data.fingerprint
         {
             remark_once(&format!(
-                "warning: the training data differs from that of the `--init-from` run, so other rows are held out for \
-                 testing; if that run trained on some of them, the test results will be too good\nhint: {remedy}"
+                "warning: the training data differs from that of the `--init-from` run, so other rows are \
+                 held out for testing; if that run trained on some of them, the test results will be too \
+                 good [test-overlap]\n\
+                 hint: {remedy}"
             ));
         }
     }
@@ -215,8 +218,9 @@ impl RunConfig {
             schema.classes = names.classes;
         } else if !names.classes.is_empty() && names.classes != schema.classes {
             remark_once(&format!(
-                "warning: the outputs of the `--init-from` model stand for other classes than `--classes` lists, or \
-                 for another order\nhint: to continue from what it has learned, pass `--classes {}`",
+                "warning: the outputs of the `--init-from` model stand for other classes than `--classes` \
+                 lists, or for another order [changed-classes]\n\
+                 hint: to continue from what it has learned, pass `--classes {}`",
                 shell::word(&names.classes.join(","))
             ));
         }

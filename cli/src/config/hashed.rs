@@ -152,7 +152,7 @@ fn warn_about_costs(plan: &Plan, path: &Path, scorer: &HashedScorer) {
     if let Some(factor) = decompression_factor(plan, part_count(plan)) {
         remark_once(&format!(
             "warning: a compressed file cannot be read from its middle, so an epoch decodes {} about {factor:.0} \
-             times\nhint: decompress it, or split it into more files",
+             times [slow-decompression]\nhint: decompress it, or split it into more files",
             path.display()
         ));
     }
@@ -160,8 +160,9 @@ fn warn_about_costs(plan: &Plan, path: &Path, scorer: &HashedScorer) {
         && scorer.used_rows() > 1 << (bits - 1)
     {
         remark_once(&format!(
-            "warning: the features fill most of the {} rows of the federated model, so many share a weight\nhint: raise \
-             `--hash-bits`, which also raises the traffic",
+            "warning: the features fill most of the {} rows of the federated model, so many share a weight \
+             [hash-collisions]\n\
+             hint: raise `--hash-bits`, which also raises the traffic",
             with_commas(1 << bits)
         ));
     }

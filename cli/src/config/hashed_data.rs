@@ -163,7 +163,7 @@ fn add_labels(plan: &mut Plan, path: &Path, labels: &LabelKind) -> Outcome<()> {
     }
     if let Some((name, _)) = counts.iter().find(|(_, count)| *count == 1) {
         remark_once(&format!(
-            "warning: the class {name:?} occurs only once, so it may be a typo or a header"
+            "warning: the class {name:?} occurs only once, so it may be a typo or a header [suspicious-data]"
         ));
     }
     warn_if_similar(&plan.data.label_column, classes);
@@ -230,13 +230,15 @@ fn announce(plan: &Plan, path: &Path, table: &Table, scan: &Scan) {
     }
     if scan.is_sorted {
         remark_once(&format!(
-            "warning: {shown} is sorted by its label, and each worker or client reads only some stretches of it, so the \
-             model may be worse\nhint: shuffle the rows"
+            "warning: {shown} is sorted by its label, and each worker or client reads only some stretches of \
+             it, so the model may be worse [sorted-labels]\n\
+             hint: shuffle the rows"
         ));
     }
     if scan.value_max.powi(if plan.model.name.starts_with("fm") { 2 } else { 1 }) > VALUE_MAX {
         remark_once(&format!(
-            "warning: {shown} has values as large as {}, and LIBSVM values are not scaled\nhint: scale them to about 1",
+            "warning: {shown} has values as large as {}, and LIBSVM values are not scaled [feature-scale]\n\
+             hint: scale them to about 1",
             scan.value_max
         ));
     }

@@ -44,8 +44,9 @@ impl RunConfig {
         let is_default = flags.clients.is_some() && flags.fraction.is_none() && flags.cohort.is_none();
         if is_default && clients > 1 && matches!(&plan.mode, Mode::Fedavg(fedavg) if fedavg.cohort == 1) {
             remark_once(&format!(
-                "warning: the default `--fraction 0.1` selects one of the {clients} clients per round, so nothing is \
-                 averaged\nhint: pass `--fraction 1` to train all clients in every round"
+                "warning: the default `--fraction 0.1` selects one of the {clients} clients per round, so \
+                 nothing is averaged [one-client-per-round]\n\
+                 hint: pass `--fraction 1` to train all clients in every round"
             ));
         }
     }
@@ -67,8 +68,9 @@ impl RunConfig {
             self.has_sample && plan.data.schema.scale.is_none() && !plan.data.schema.features.is_empty();
         if self.settings.data.scale.is_none() && is_undivided {
             remark_once(
-                "warning: the sample looks like pixels between 0 and 1, so the sites' features are not scaled\nhint: pass \
-                 `--scale pixels` if theirs range up to 255, and `--scale none` if not",
+                "warning: the sample looks like pixels between 0 and 1, so the sites' features are not \
+                 scaled [feature-scale]\n\
+                 hint: pass `--scale pixels` if theirs range up to 255, and `--scale none` if not",
             );
         } else if self.settings.data.scale.is_none() && plan.data.schema.scale.as_ref().is_some_and(is_pixels)
         {

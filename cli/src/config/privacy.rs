@@ -67,7 +67,8 @@ pub(super) fn complete(flags: PrivacyFlags, script: Option<&ModelSpec>, plan: &m
     }
     if privacy.delta * f64::from(privacy.population) >= 1.0 {
         remark_once(
-            "warning: δ is at least 1 / clients, which allows some clients to be exposed\nhint: lower `--dp-delta`",
+            "warning: δ is at least 1 / clients, which allows some clients to be exposed [large-delta]\n\
+             hint: lower `--dp-delta`",
         );
     }
     plan.aggregator.privacy = Some(privacy);

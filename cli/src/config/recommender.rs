@@ -145,8 +145,10 @@ impl RunConfig {
         }
         if let Some((kind, _)) = [("user", users), ("item", items)].iter().find(|(_, ids)| *ids == count) {
             remark_once(&format!(
-                "warning: every {kind} has only one rating, so the file may have been misread\nhint: each line needs \
-                 a user, an item and a rating; choose them with `--user-column`, `--item-column` and `--rating-column`"
+                "warning: every {kind} has only one rating, so the file may have been misread \
+                 [suspicious-data]\n\
+                 hint: each line needs a user, an item and a rating; choose them with `--user-column`, \
+                 `--item-column` and `--rating-column`"
             ));
         }
         RatingScorer::new(plan, &schema, data)

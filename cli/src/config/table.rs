@@ -88,8 +88,8 @@ impl Table {
         let mut seen = BTreeSet::new();
         if let Some(name) = columns.iter().find(|name| !name.is_empty() && !seen.insert(*name)) {
             remark_once(&format!(
-                "warning: {file} has several columns named {name:?}; each is a feature, and other files must have them in \
-                 the same order"
+                "warning: {file} has several columns named {name:?}; each is a feature, and other files must \
+                 have them in the same order [suspicious-data]"
             ));
         }
     }
@@ -164,8 +164,9 @@ pub(super) fn select_all(flags: &[String], columns: &[String]) -> Vec<String> {
 pub(super) fn warn_if_similar(column: &str, values: &[String]) {
     if let Some((first, second)) = find_similar_names(values) {
         remark_once(&format!(
-            "warning: column {} has both {first:?} and {second:?}, which count as different values\nhint: spell them \
-             alike if they mean the same",
+            "warning: column {} has both {first:?} and {second:?}, which count as different values \
+             [suspicious-data]\n\
+             hint: spell them alike if they mean the same",
             shell::word(column)
         ));
     }

@@ -75,7 +75,8 @@ impl TrainedHashed {
         };
         let warning = |(_, name)| {
             format!(
-                "warning: the first rows have only values of column {name:?} that the model has not trained on"
+                "warning: the first rows have only values of column {name:?} that the model has not trained \
+                 on [unknown-category]"
             )
         };
         self.warnings

@@ -51,7 +51,7 @@ fn is_generated(entry: &DirEntry) -> bool {
 
 fn files(walk: &WalkBuilder) -> impl Iterator<Item = FileEntry> + use<> {
     walk.build().filter_map(|entry| {
-        let skip = |why: String| remark_once(&format!("warning: not copied: {why}"));
+        let skip = |why: String| remark_once(&format!("warning: not copied: {why} [file-not-copied]"));
         let path = entry.map_err(|error| skip(error.to_string())).ok()?.into_path();
         if path.to_str().is_none() {
             skip(format!("the name of {} is not valid UTF-8", path.display()));

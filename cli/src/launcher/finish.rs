@@ -218,7 +218,7 @@ fn write_summary_when_there_is_space(directory: &Path, summary: &Summary) -> Out
             return Err(failure);
         }
         if !std::mem::replace(&mut has_warned, true) {
-            remark(&format!("warning: {}; retrying until there is space", failure.message()));
+            remark(&format!("warning: {}; retrying until there is space [write-failed]", failure.message()));
         }
         std::thread::sleep(Duration::from_secs(1));
     }

@@ -74,7 +74,7 @@ fn check_with(
         .saturating_add(held)
         .saturating_add(floor.server.saturating_mul(running_servers.into()));
     if needed > available {
-        remark(&format!("warning: {need}, but only {} is available", bytes(available as f64)));
+        remark(&format!("warning: {need}, but only {} is available [low-memory]", bytes(available as f64)));
     }
     Ok(())
 }

@@ -7,13 +7,14 @@ use windlass_report::Comparison;
 
 use crate::error::Outcome;
 use crate::run_dir;
+use crate::ui::warning_names::is_ignored;
 use crate::ui::{print, shell};
 
 /// The width of the tables when standard output is not a terminal.
 const WIDTH: usize = 100;
 const FIGURES: &str = "figures";
 
-/// Writes the report's files into `out`, and prints it.
+/// Writes the report's files into `out`, and prints it. Only the files have the warnings that are silenced.
 pub(crate) fn write(comparison: &Comparison, out: &Path) -> Outcome<()> {
     let mut files = vec![
         ("report.html", windlass_report::html(comparison)),
@@ -40,7 +41,9 @@ pub(crate) fn write(comparison: &Comparison, out: &Path) -> Outcome<()> {
     write_figures(comparison, &out.join(FIGURES))?;
     let size = std::io::stdout().is_terminal().then(crossterm::terminal::size).and_then(Result::ok);
     let width = size.map_or(WIDTH, |(columns, _)| usize::from(columns).max(60));
-    print(&windlass_process::sanitize_for_terminal(&windlass_report::terminal(comparison, width)))?;
+    let mut shown = comparison.clone();
+    shown.warnings.retain(|warning| !is_ignored(warning));
+    print(&windlass_process::sanitize_for_terminal(&windlass_report::terminal(&shown, width)))?;
     print(&format!(
         "\nReport: {} (the same directory has CSV, JSON and SVG files)\n",
         shell::path(&out.join(files[0].0))

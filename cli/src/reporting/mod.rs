@@ -412,16 +412,16 @@ fn timing_warnings(study: &Study) -> Vec<String> {
             names if names.is_empty() => String::new(),
             names => format!(" This also happened in {}.", join_list(&names)),
         };
-        Some(format!("{name}, seed {seed}: {text}.{others}"))
+        Some(format!("{name}, seed {seed}: {text}.{others} [distorted-timing]"))
     };
     [overrun_warning, stolen, restarted].into_iter().filter_map(warn).collect()
 }
 
 fn same_data_warning(study: &Study) -> Option<String> {
-    let row = study.rows.iter().find(|row| row.records().any(RunRecord::has_identical_gradients))?;
+    let row = study.rows.iter().find(|row| row.records().any(RunRecord::has_identical_batches))?;
     Some(format!(
-        "In {}, all workers computed the same first gradient. If they train on the same data, no mode can gain from \
-         them. Read the data with a DataLoader, or partition it with `windlass.shard()`.",
+        "In {}, all workers appear to train on the same data, so no mode can gain from them. Read the data \
+         with a DataLoader, or partition it with `windlass.shard()`. [identical-batches]",
         row.name
     ))
 }

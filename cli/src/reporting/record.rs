@@ -27,8 +27,9 @@ use crate::ui::warnings::unreported_metric;
 const TUNING_FILE: &str = "tuning.json";
 const ROW_NAME_FILE: &str = "row.txt";
 const INHERITED_FILE: &str = "inherited.txt";
-/// From python/windlass/_strategies/average.py.
-const IDENTICAL_GRADIENTS: &str = "warning: all workers computed the same first gradient";
+/// What marks the Python package's warning in a log: its name, or its text from before it had one.
+const IDENTICAL_BATCHES: [&str; 2] =
+    ["[identical-batches]", "warning: all workers computed the same first gradient"];
 
 /// What a run directory holds.
 #[derive(Debug)]
@@ -171,10 +172,10 @@ impl RunRecord {
             && self.summary.as_ref().is_some_and(|summary| summary.version.is_none())
     }
 
-    /// Whether the script's workers have warned that their gradients are identical.
-    pub(super) fn has_identical_gradients(&self) -> bool {
+    /// Whether the script's workers have warned that they train on the same data.
+    pub(super) fn has_identical_batches(&self) -> bool {
         let mut log = Tail::<bool>::new(self.directory.join(LOGS).join("worker-0.log"));
-        log.follow(|found, line| *found |= line.contains(IDENTICAL_GRADIENTS));
+        log.follow(|found, line| *found |= IDENTICAL_BATCHES.iter().any(|mark| line.contains(mark)));
         log.state
     }
 

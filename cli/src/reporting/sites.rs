@@ -83,7 +83,7 @@ pub(super) fn rejection_warning(record: &RunRecord) -> Option<String> {
         .iter()
         .filter_map(|(site, &count)| Some(format!("{} of {}", pluralize(count, "update"), names.get(site)?)));
     Some(format!(
-        "The run {} rejected {} as too large or not finite.",
+        "The run {} rejected {} as too large or not finite. [rejected-update]",
         record.run_name(),
         join_list(&Vec::from_iter(counts))
     ))
@@ -92,7 +92,8 @@ pub(super) fn rejection_warning(record: &RunRecord) -> Option<String> {
 fn warnings(present: &BTreeSet<Source>, common: &BTreeSet<Source>, shortened: &[String]) -> Vec<String> {
     if common.is_empty() && !present.is_empty() {
         return vec![
-            "No site has validated the last model of every run, so only the results per site are shown."
+            "No site has validated the last model of every run, so only the results per site are shown. \
+             [partial-validation]"
                 .into(),
         ];
     }
@@ -101,13 +102,14 @@ fn warnings(present: &BTreeSet<Source>, common: &BTreeSet<Source>, shortened: &[
     let (omitted, mut warnings) = (Vec::from_iter(present.difference(&common)), Vec::new());
     if !omitted.is_empty() {
         warnings.push(format!(
-            "All means omit {}, which did not report the ranking metric for the last model of every run.",
+            "All means omit {}, which did not report the ranking metric for the last model of every run. \
+             [partial-validation]",
             join_list(&omitted)
         ));
     }
     if !shortened.is_empty() {
         warnings.push(format!(
-            "The results of {} omit the rounds that only some sites validated.",
+            "The results of {} omit the rounds that only some sites validated. [partial-validation]",
             join_list(shortened)
         ));
     }

@@ -6,6 +6,7 @@ pub(crate) mod privacy;
 pub(crate) mod progress;
 pub(crate) mod shell;
 pub(crate) mod summary;
+pub(crate) mod warning_names;
 pub(crate) mod warnings;
 
 use std::collections::BTreeSet;
@@ -28,8 +29,11 @@ pub(crate) fn print(text: &str) -> Outcome<()> {
     }
 }
 
-/// Writes a line to standard error. A failure to do so is ignored.
+/// Writes a line to standard error, unless it is a warning that the user has silenced. A write error is ignored.
 pub(crate) fn remark(text: &str) {
+    if text.strip_prefix("warning: ").is_some_and(warning_names::is_ignored) {
+        return;
+    }
     let _ = writeln!(std::io::stderr().lock(), "{text}");
 }
 

@@ -24,7 +24,7 @@ pub(crate) fn budget_warning(plan: &Plan, summary: &Summary) -> Option<String> {
     };
     (summary.rounds < plan.goal().total() && !privacy.allows(releases + 1)).then(|| {
         format!(
-            "training ended after {}, because another would exceed `--dp-epsilon`{lost}",
+            "training ended after {}, because another would exceed `--dp-epsilon`{lost} [privacy-budget]",
             pluralize(summary.rounds, "round")
         )
     })
@@ -33,7 +33,8 @@ pub(crate) fn budget_warning(plan: &Plan, summary: &Summary) -> Option<String> {
 /// A warning if no update has counted. Such a run does not fail, because that would depend on single clients.
 pub(crate) fn noise_warning(summary: &Summary) -> Option<String> {
     (summary.privacy?.releases > 0 && summary.examples == 0).then(|| {
-        "no round had a valid update, so only noise has changed the model\nhint: lower the clients' learning rate, or check \
-         the data for NaN".to_owned()
+        "no round had a valid update, so only noise has changed the model [no-learning]\n\
+         hint: lower the clients' learning rate, or check the data for NaN"
+            .to_owned()
     })
 }

@@ -15,6 +15,7 @@ use super::format::{bytes, percent, rating, time, with_commas};
 use super::pace::Pace;
 use super::remark;
 use super::summary::format_metrics;
+use super::warning_names::with_name;
 use crate::evaluation::evaluator::EvalEvent;
 
 /// The time between two plain lines.
@@ -171,16 +172,17 @@ impl ProgressReporter {
         let mut warnings = Vec::new();
         let failure = &status.checkpoints.failure;
         if !self.checkpoints_are_failing && !failure.is_empty() {
-            warnings
-                .push(format!("{failure}; training continues, and the next checkpoint will be attempted"));
+            warnings.push(format!(
+                "{failure}; training continues, and the next checkpoint will be attempted [write-failed]"
+            ));
         }
         if self.write_error != status.unwritten && !status.unwritten.is_empty() {
-            warnings.push(status.unwritten.clone());
+            warnings.push(with_name(&status.unwritten, "[write-failed]"));
         }
         if status.rejected_updates > 0 && !std::mem::replace(&mut self.has_reported_rejections, true) {
             warnings.push(
-                "a client's update was rejected, and is not part of the model\nhint: each `rejection` in \
-                 events.jsonl names the client and the reason, such as NaN"
+                "a client's update was rejected, and is not part of the model [rejected-update]\n\
+                 hint: each `rejection` in events.jsonl names the client and the reason, such as NaN"
                     .into(),
             );
         }
@@ -300,10 +302,10 @@ mod tests {
         now.checkpoints.failure = "checkpoint 1 failed".into();
         assert!(reporter.new_warnings(&now)[0].starts_with("checkpoint 1 failed; training continues"));
         (now.checkpoints.failure, now.unwritten) = ("checkpoint 2 failed".into(), "the log failed".into());
-        assert_eq!(reporter.new_warnings(&now), ["the log failed"]);
+        assert_eq!(reporter.new_warnings(&now), ["the log failed [write-failed]"]);
         assert!(reporter.new_warnings(&now).is_empty());
         (now.phase, now.unwritten) = (Phase::Finishing, "the model failed".into());
-        assert_eq!(reporter.new_warnings(&now), ["the model failed"]);
+        assert_eq!(reporter.new_warnings(&now), ["the model failed [write-failed]"]);
         assert_eq!(reporter.describe(&now).1, "the model failed");
         now.checkpoints.failure.clear();
         assert!(reporter.new_warnings(&now).is_empty());

@@ -22,7 +22,7 @@ pub(crate) fn majority_warning(classes: &[String], labels: &[u64], predictions: 
     };
     Some(format!(
         "the model always predicts the majority class {name}, so its accuracy of {} is only that class's \
-         frequency\nhint: {hint}",
+         frequency [no-learning]\nhint: {hint}",
         percent(most as f64 / total as f64)
     ))
 }

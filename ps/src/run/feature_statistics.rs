@@ -137,8 +137,9 @@ fn coverage_warning(schema: &Schema, sites: &[(&Site, &Moments)]) -> Option<Stri
         Vec::from_iter((0..columns.len()).filter(is_uncovered).map(|input| columns[input].as_str()));
     (!uncovered.is_empty()).then(|| {
         format!(
-            "warning: no site has enough rows to send statistics of these columns, so the sample decides their \
-             scaling: {}\nhint: start another run without them, or with sites that set a lower `--min-rows`",
+            "warning: no site has enough rows to send statistics of these columns, so the sample decides \
+             their scaling: {} [too-few-rows]\n\
+             hint: start another run without them, or with sites that set a lower `--min-rows`",
             uncovered.join(", ")
         )
     })
@@ -154,9 +155,9 @@ fn outlier_warnings(features: &[String], sites: &[(&Site, &Moments)]) -> Vec<Str
         let (&(largest, name), (median, _)) = (found.last()?, found[(found.len() - 1) / 2]);
         (largest > OUTLIER_FACTOR * median).then(|| {
             format!(
-                "warning: the standard deviation of {feature:?} is {largest:.3e} at {name}, but about {median:.3e} \
-                 elsewhere, which distorts its scaling\nhint: have {name} check its units and outliers, and start a \
-                 new study"
+                "warning: the standard deviation of {feature:?} is {largest:.3e} at {name}, but about \
+                 {median:.3e} elsewhere, which distorts its scaling [feature-scale]\n\
+                 hint: have {name} check its units and outliers, and start a new study"
             )
         })
     };

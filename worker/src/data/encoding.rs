@@ -106,7 +106,7 @@ impl<'a> ColumnEncoder<'a> {
         let UnknownCategories { rows, line, text } = self.unknown.as_ref()?;
         Some(format!(
             "{}, column {}: unknown category in {rows} of {total} rows, such as {text:?} in line {line}; the \
-             column is encoded as all zeros in those rows",
+             column is encoded as all zeros in those rows [unknown-category]",
             file.display(),
             quote(self.column)
         ))

@@ -267,7 +267,7 @@ impl CsvTable {
         let defines_classes = role.has_owners && columns.schema.classes.is_empty();
         let accidental = defines_classes.then(|| find_suspicious_class(&table.labels)).flatten();
         for (line, warning) in skipped.into_iter().chain(repeated.or(accidental)) {
-            table.warnings.push(format!("{} line {line}: {warning}", file.display()));
+            table.warnings.push(format!("{} line {line}: {warning} [suspicious-data]", file.display()));
         }
         Ok(table)
     }

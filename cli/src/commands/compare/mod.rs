@@ -73,7 +73,9 @@ async fn run_all(setup: &Setup, interrupts: &mut Interrupts) -> Outcome<Study> {
         match baselines::train(setup, pooled, interrupts).await {
             Ok(baselines) => study.baselines = baselines,
             Err(failure) if failure.exit == Exit::Interrupted => return Err(failure),
-            Err(failure) => study.warnings.push(format!("The baselines failed: {}.", failure.message())),
+            Err(failure) => study
+                .warnings
+                .push(format!("The baselines failed: {}. [failed-baselines]", failure.message())),
         }
     }
     Ok(study)

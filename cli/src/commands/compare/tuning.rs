@@ -124,8 +124,9 @@ impl Tuner {
             // A logged `loss` would be taken for the training loss.
             let prefix = if name == plain { "" } else { "test_" };
             self.warnings.push(format!(
-                "The learning rates were chosen by the same {name} that is reported, which flatters every mode. To tune \
-                 on separate data, have the script report both {VALIDATION_PREFIX}{plain} and {prefix}{plain}."
+                "The learning rates were chosen by the same {name} that is reported, which flatters every \
+                 mode. To tune on separate data, have the script report both {VALIDATION_PREFIX}{plain} and \
+                 {prefix}{plain}. [test-overlap]"
             ));
         }
         self.warnings
@@ -164,12 +165,14 @@ impl Tuner {
         let (mut lr, score) = trials[best.unwrap_or(last)];
         if best.is_some() && has_failed {
             self.warnings.push(format!(
-                "The search for {row} ended early, because its trial at lr {} failed or timed out. Fix that, or choose \
-                 other learning rates with `--grid`.",
+                "The search for {row} ended early, because its trial at lr {} failed or timed out. Fix that, \
+                 or choose other learning rates with `--grid`. [untuned-learning-rate]",
                 trials[last].0
             ));
         } else if best.is_none() && !setup.is_script() {
-            self.warnings.push(format!("Every trial of {row} failed, so it has the default learning rate."));
+            self.warnings.push(format!(
+                "Every trial of {row} failed, so it has the default learning rate. [untuned-learning-rate]"
+            ));
             lr = candidate.conditions.untuned_lr(candidate.mode)?.unwrap_or(lr);
         }
         let run = runs.swap_remove(best.unwrap_or(last));

@@ -107,7 +107,8 @@ impl<'a> Downloads<'a> {
         if path != file.entry.path {
             let (own, other) = (shell::path(&file.entry.path), shell::path(&path));
             remark_once(&format!(
-                "warning: {own} was written on this machine, so the version of {host} is saved as {other}"
+                "warning: {own} was written on this machine, so the version of {host} is saved as {other} \
+                 [file-conflict]"
             ));
         }
         let sent = file.entry.clone();

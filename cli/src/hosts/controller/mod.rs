@@ -20,6 +20,7 @@ use crate::args::HostSpec;
 use crate::error::{Failure, OrExit, Outcome, interrupted};
 use crate::run_dir::PLAN_FILE;
 use crate::ui::format::pluralize;
+use crate::ui::warning_names::IGNORE_VARIABLE;
 use crate::ui::{remark, remark_once};
 use download::Downloads;
 pub(crate) use job::Job;
@@ -122,9 +123,12 @@ async fn set_up(
     outdated: &[PathBuf],
 ) -> Outcome<Listening> {
     let (directory, is_copy) = job.directory_on(host);
-    let Message::Entered(info) =
-        login.ask(Message::Enter { directory, is_copy, environment: job.environment.clone() }).await?
-    else {
+    let mut environment = job.environment.clone();
+    // The leader prints the warnings. This is not in the job's digest, because it cannot change a result.
+    if let Some(names) = std::env::var_os(IGNORE_VARIABLE) {
+        environment.entry(IGNORE_VARIABLE.into()).or_insert(names);
+    }
+    let Message::Entered(info) = login.ask(Message::Enter { directory, is_copy, environment }).await? else {
         return Err(login.unexpected());
     };
     let copied = if is_copy { upload(job, login, outdated).await? } else { 0 };

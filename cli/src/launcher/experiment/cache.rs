@@ -132,7 +132,8 @@ pub(super) async fn free_directory(base: &Path) -> Outcome<PathBuf> {
     {
         let run = directory.display();
         remark(&format!(
-            "warning: replacing the unfinished run {run}, which has spent {spent} in addition to the new one"
+            "warning: replacing the unfinished run {run}, which has spent {spent} in addition to the new one \
+             [privacy-across-runs]"
         ));
     }
     fs::remove_dir_all(&directory)

@@ -85,7 +85,7 @@ fn check_plan(node: &Node, config: &RunConfig, run: &Path, plan: &Plan) {
     }
     let warn = |problem: String| {
         let hint = "unless that is intended, stop the run, and start the same command on every node";
-        remark_once(&format!("warning: {problem}\nhint: {hint}"));
+        remark_once(&format!("warning: {problem} [mismatched-nodes]\nhint: {hint}"));
     };
     // Scripts compare the names themselves, so that rank 0 shows the warning too.
     if has_joined_other_run(node, run) && config.workload.script().is_none() {
@@ -115,7 +115,7 @@ fn warn_unanswered(server: &str, address: SocketAddr) {
     // No firewall is in the way on loopback.
     if !address.ip().is_loopback() {
         remark_once(&format!(
-            "warning: {server} at {address} has not answered yet, and this node keeps trying\n\
+            "warning: {server} at {address} has not answered yet, and this node keeps trying [unreachable-server]\n\
              hint: if it has started, open UDP port {} of that node to the others",
             address.port()
         ));

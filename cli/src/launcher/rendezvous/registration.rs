@@ -47,7 +47,8 @@ pub(crate) async fn register(config: &RunConfig, run: &Path, node: &Node) -> Out
     let timeout = Duration::from_secs(config.settings.cluster.join_timeout);
     Ok(collect(&directory, &launch, rank.size, timeout).await.unwrap_or_else(|missing| {
         remark(&format!(
-            "warning: rank {missing} has not started within {} s, so the servers are not placed one per node\n\
+            "warning: rank {missing} has not started within {} s, so the servers are not placed one per node \
+             [absent-worker]\n\
              hint: raise `--join-timeout`, and check that all nodes share {}",
             timeout.as_secs(),
             run.display()

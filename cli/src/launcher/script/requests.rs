@@ -20,6 +20,7 @@ use super::setup::{ScriptSetup, SetupRequest};
 use crate::config::ModelSpec;
 use crate::launcher::children::log_file;
 use crate::ui::remark;
+use crate::ui::warning_names::is_ignored;
 
 /// The most distinct warnings that are shown. A script could otherwise fill the terminal and the launcher's memory.
 const WARNINGS_MAX: usize = 1000;
@@ -121,13 +122,13 @@ impl Requests {
         log_file(&self.run, role)
     }
 
-    /// Logs a warning, and shows it unless it has been shown before.
+    /// Logs a warning, and shows it unless it has been shown before or is silenced.
     pub(super) fn on_warning(&self, role: Role, text: &str) {
         let line = format!("warning: {text}");
         // A full disk may not stop the run.
         let log = OpenOptions::new().create(true).append(true).open(self.log_of(role));
         let _ = log.and_then(|mut log| log.write_all(format!("{line}\n").as_bytes()));
-        if self.is_new(text) {
+        if !is_ignored(text) && self.is_new(text) {
             remark(&line);
         }
     }

@@ -38,7 +38,7 @@ pub(super) fn gpu_shortage(local: LocalRank, processes: u32, hardware: &Hardware
     let count = visible.split(',').take_while(|gpu| !["", "-1", "NoDevFiles"].contains(gpu)).count() as u32;
     (1..processes).contains(&count).then(|| {
         format!(
-            "warning: a worker has {processes} processes but only {}\n\
+            "warning: a worker has {processes} processes but only {} [too-few-gpus]\n\
              hint: lower `--nproc-per-worker`, or run fewer workers on each node",
             pluralize(count, "GPU")
         )

@@ -75,8 +75,9 @@ impl BestModel {
         let best = rounds.pop().filter(|&round| round != final_round);
         for round in rounds.into_iter().filter(|&round| round != final_round) {
             remark(&format!(
-                "warning: the model after round {round} was validated by other sites than the best model, so the two \
-                 could not be compared on all of them\nhint: it is saved as {}",
+                "warning: the model after round {round} was validated by other sites than the best model, so \
+                 the two could not be compared on all of them [partial-validation]\n\
+                 hint: it is saved as {}",
                 shell::path(&self.file_of(round))
             ));
         }
@@ -89,8 +90,8 @@ impl BestModel {
             return Some(Ranking::new(metric));
         };
         remark_once(&format!(
-            "warning: no best model is saved so far, because {}\nhint: start a run with `--metric NAME:max` or \
-             `--metric NAME:min`",
+            "warning: no best model is saved so far, because {} [missing-metric]\n\
+             hint: start a run with `--metric NAME:max` or `--metric NAME:min`",
             problem.replace(char::is_control, " ")
         ));
         None

@@ -53,7 +53,8 @@ pub(super) async fn validate(
     }
     if validations.iter().any(|validation| validation.examples < flags.min_rows) {
         remark(&format!(
-            "warning: this site sends no validation metrics, because they cover fewer examples than `--min-rows {}`\n\
+            "warning: this site sends no validation metrics, because they cover fewer examples than \
+             `--min-rows {}` [too-few-rows]\n\
              hint: validate on more examples, or lower the flag",
             flags.min_rows
         ));
@@ -85,9 +86,10 @@ pub(super) fn check_receipt(directory: &Path) -> Outcome<()> {
             return Err(Failure::new(Exit::Network, problem).with_hint(hint));
         }
         // Earlier versions recorded neither.
-        None => {
-            remark(&format!("warning: the server cannot be reached, so nothing is validated\nhint: {hint}"))
-        }
+        None => remark(&format!(
+            "warning: the server cannot be reached, so nothing is validated [unreachable-server]\n\
+             hint: {hint}"
+        )),
     }
     Ok(())
 }

@@ -37,7 +37,8 @@ pub(super) fn add_to(file: &Path, run: &Path, model: ModelChoice, round: u64) ->
         }
         ModelChoice::Best => rounds(run).remove(&round).unwrap_or_else(|| {
             remark_once(&format!(
-                "warning: this site has no local tensors from round {round}, so {} has its latest ones\n\
+                "warning: this site has no local tensors from round {round}, so {} has its latest ones \
+                 [missing-local-tensors]\n\
                  hint: evaluate that model before you use it",
                 shell::path(&run.join(model.file_name()))
             ));

@@ -136,8 +136,10 @@ fn warn_about_compressed_buffers(plan: &Plan) {
         variables.find(|(variable, rule)| **rule == UpdateRule::Change && !is_running(&variable.name));
     if let Some((buffer, _)) = buffer.filter(|_| [plan.codecs.push, plan.codecs.pull] != [Codec::F32; 2]) {
         remark(&format!(
-            "warning: with a codec, the buffer {} keeps the value that it has in the initial model\n\
-             hint: if the script computes it from its data, describe the model with realistic data, or do not compress",
+            "warning: with a codec, the buffer {} keeps the value that it has in the initial model \
+             [constant-buffer]\n\
+             hint: if the script computes it from its data, describe the model with realistic data, or do \
+             not compress",
             buffer.name
         ));
     }

@@ -18,7 +18,8 @@ pub(super) fn report_spent(run: &RunFlags, plan: &Plan) {
         Ok(_) if runs.len() == 1 => {}
         Ok(total) => remark(&format!("privacy spent by all {} runs of the study: {total}", runs.len())),
         Err(name) => remark(&format!(
-            "warning: no ε holds for the study as a whole, because the run {name} has no record of differential privacy"
+            "warning: no ε holds for the study as a whole, because the run {name} has no record of \
+             differential privacy [privacy-across-runs]"
         )),
     }
 }

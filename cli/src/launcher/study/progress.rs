@@ -59,8 +59,9 @@ impl Narrator {
                 return None;
             }
             Event::Membership { worker, what } if what == OUT_OF_EPOCHS => format!(
-                "warning: {} {what} before the last round\nhint: the site can return by repeating its command \
-                 with more epochs; if a quorum needs it, the study ends after waiting for `--rejoin-timeout`",
+                "warning: {} {what} before the last round [out-of-epochs]\n\
+                 hint: the site can return by repeating its command with more epochs; if a quorum needs it, \
+                 the study ends after waiting for `--rejoin-timeout`",
                 self.name(*worker)
             ),
             Event::Membership { worker, what } => format!("{}: {what}", self.name(*worker)),
@@ -139,8 +140,9 @@ impl Narrator {
         let names = Vec::from_iter(lacking.map(|(&site, _)| self.name(site)));
         for name in &names {
             remark_once(&format!(
-                "warning: {name} reported no valid `{metric}`, so its data does not count where that metric decides the \
-                 best model or `--target`\nhint: all sites must use the same name for it, and report a finite value"
+                "warning: {name} reported no valid `{metric}`, so its data does not count where that metric \
+                 decides the best model or `--target` [missing-metric]\n\
+                 hint: all sites must use the same name for it, and report a finite value"
             ));
         }
         if names.is_empty() { String::new() } else { format!(" (without {})", names.join(", ")) }

@@ -135,7 +135,7 @@ impl Results {
         match target.is_some_and(|target| values.any(|value| metric.reaches(value, target))) {
             true => remark(&format!("{ended}, because the sites reported the target {}", metric.name)),
             false => remark(&format!(
-                "warning: {ended}\nhint: a study ends when too few scripts have epochs left; to \
+                "warning: {ended} [out-of-epochs]\nhint: a study ends when too few scripts have epochs left; to \
                  continue, give the scripts more epochs, and resume with a larger `--rounds`"
             )),
         }

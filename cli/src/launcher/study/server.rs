@@ -37,6 +37,7 @@ use crate::launcher::model_history::ModelWriter;
 use crate::launcher::signals::Interrupts;
 use crate::run_dir::discovery::{self, RunDiscovery};
 use crate::run_dir::{self, EVENTS_FILE, INITIAL_FILE, MODEL_FILE, PLAN_FILE};
+use crate::ui::warning_names::with_name;
 use crate::ui::{privacy, remark, shell};
 
 /// When the organizer is told which sites still lack the final model.
@@ -187,7 +188,9 @@ impl Server {
         let complete = async |moments: Vec<Moments>| {
             let sites = moments.len();
             Moments::pooled(moments).standardize(&mut plan.data.schema);
-            plan.data.schema.precision_warning().inspect(|warning| remark(&format!("warning: {warning}")));
+            if let Some(warning) = plan.data.schema.precision_warning() {
+                remark(&format!("warning: {}", with_name(&warning, "[feature-scale]")));
+            }
             self.adopt(plan).map(|()| Some(sites))
         };
         pool_site_statistics(self.gate.training(), &draft, self.gate.sites(), remark, complete).await

@@ -28,7 +28,7 @@ pub(super) async fn pool_calls(gate: &Gate, plan: &Plan) -> Outcome<Infallible> 
         match result {
             SetupCall::Join | SetupCall::Train => {}
             _ if contributors.is_empty() => remark(&format!(
-                "warning: no site has contributed to {result}, so each uses its own value\n\
+                "warning: no site has contributed to {result}, so each uses its own value [unpooled-mean]\n\
                  hint: the sites' own warnings have the reason"
             )),
             _ => remark(&format!("pooled {result} over {}", contributors.join(", "))),
@@ -99,8 +99,10 @@ async fn result_of(
             (None, _) => idle_at = Instant::now(),
             _ if idle_at.elapsed() < NOTICE_AFTER => {}
             (Some(own), Some(rival)) => remark_once(&format!(
-                "warning: the script here is at {own}, but that of another site is at {rival}\n\
-                 hint: the study waits until a quorum makes the same calls, so correct one script and restart its site"
+                "warning: the script here is at {own}, but that of another site is at {rival} \
+                 [mismatched-nodes]\n\
+                 hint: the study waits until a quorum makes the same calls, so correct one script and \
+                 restart its site"
             )),
             (Some(SetupCall::Mean { .. }), None) => {
                 remark_once("waiting for the other sites to call windlass.mean()")

@@ -22,6 +22,7 @@ use crate::error::{Failure, Outcome, interrupted};
 use crate::launcher::signals::Interrupts;
 use crate::run_dir::received::stored_result;
 use crate::ui::remark;
+use crate::ui::warning_names::with_name;
 
 /// How long the process gets to exit after SIGTERM.
 const GRACE_PERIOD: Duration = Duration::from_secs(5);
@@ -79,8 +80,10 @@ async fn take_part_in_runs(
             Err(failure) => {
                 let message = failure.message();
                 let problem = message.split("; hint: ").next().unwrap_or_default();
-                remark(&format!("warning: this site has left the run {}: {problem}", member.state().run));
-                failure.hint.inspect(|hint| remark(&format!("hint: {hint}")));
+                let hint = failure.hint.map(|hint| format!("\nhint: {hint}")).unwrap_or_default();
+                let warning =
+                    format!("warning: this site has left the run {}: {problem}{hint}", member.state().run);
+                remark(&with_name(&warning, "[absent-worker]"));
             }
         }
         if let Some(trainer) = slot {

@@ -165,7 +165,8 @@ impl Supervisor {
         {
             let name = name_of(exited.role);
             self.progress.notice(&format!(
-                "warning: the run finished before {name} had restarted, so its remaining data was not trained on"
+                "warning: the run finished before {name} had restarted, so its remaining data was not \
+                 trained on [absent-worker]"
             ));
         } else if self.plan.is_federation() && was_dead_at_end(self.processes.directory(), exited.role) {
             self.failed_site.get_or_insert(exited);
