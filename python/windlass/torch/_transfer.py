@@ -240,8 +240,9 @@ def _is_asynchronous(device: torch.device) -> bool:
 
 @functools.cache
 def _has_streams(device: torch.device) -> bool:
-    """CUDA and XPU have streams, but MPS does not."""
-    return device.type != "cpu" and hasattr(getattr(torch, device.type, None), "Stream")
+    """Whether a device has the streams of CUDA, as XPU does. Those of MPS have another interface."""
+    module = None if device.type in ("cpu", "mps") else getattr(torch, device.type, None)
+    return all(hasattr(module, name) for name in ("Stream", "current_stream", "stream", "device"))
 
 
 def _current_stream(device: torch.device) -> Any:
