@@ -77,6 +77,19 @@ def test_a_blocked_script_is_killed(workspace, survivors, source, processes):
     kill_launcher(workspace, survivors, workspace.write(PRELUDE + source), processes)
 
 
+def test_a_run_that_fails_before_joining_leaves_no_children_of_the_other_workers(workspace, survivors):
+    source = """
+import glob
+if '"rank":0' in os.environ["WINDLASS_WORKER"]:
+    hang() if os.fork() == 0 else time.sleep(600)
+while not glob.glob("*.alive"):
+    time.sleep(0.05)
+sys.exit(1)
+"""
+    workspace.train(PRELUDE + source, "--workers 2", code=5)
+    until(lambda: not survivors(), seconds=30)
+
+
 def test_a_shell_wrapper_and_its_other_commands_are_killed(workspace, survivors):
     script = shlex.join(workspace.write(PRELUDE + JOIN + "register()\ntime.sleep(600)"))
     other = shlex.join(workspace.write(PRELUDE + "hang()", "other.py"))

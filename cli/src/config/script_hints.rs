@@ -9,8 +9,7 @@ use std::path::Path;
 
 use windlass_common::plan::Plan;
 
-/// The lines at the end of a log that hold an error's message, and those that hold its traceback.
-const MESSAGE_LINES: usize = 5;
+/// The lines at the end of a log that hold a traceback, and whatever libraries print when they exit.
 const TRACEBACK_LINES: usize = 100;
 const TORCHRUN_VARIABLES: [&str; 4] = ["RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"];
 const SPAWN_CALLS: [&str; 3] = ["mp.spawn(", "multiprocessing.spawn(", "torch.multiprocessing import spawn"];
@@ -67,10 +66,10 @@ impl ScriptHints {
 
     /// For a script that has failed before joining, if its log shows that it expects another launcher.
     pub(crate) fn crashed(&self, log: &str) -> Option<String> {
-        let last = |count| log.lines().rev().take(count);
-        let lacks_variable = last(MESSAGE_LINES)
+        let last = || log.lines().rev().take(TRACEBACK_LINES);
+        let lacks_variable = last()
             .any(|line| line.contains("Error") && TORCHRUN_VARIABLES.iter().any(|name| line.contains(name)));
-        let has_spawned = last(TRACEBACK_LINES).any(|line| line.contains("torch/multiprocessing/spawn.py"));
+        let has_spawned = last().any(|line| line.contains("torch/multiprocessing/spawn.py"));
         if has_spawned || self.calls_spawn && (lacks_variable || log.contains("EADDRINUSE")) {
             return Some(self.replace_spawn());
         }
