@@ -6,7 +6,7 @@ import itertools
 from collections.abc import Callable, Generator, Iterable, Iterator
 from typing import Any, NamedTuple
 
-from ._errors import refused, warn
+from ._errors import diagnostic, if_script_joins, refused, warn
 from ._runtime import _fingerprint
 from ._runtime._launcher import rank, world_size
 from ._state import _own_generators, _random
@@ -119,9 +119,12 @@ def _checking_first(batches: Iterator[Any], expected: int | None, details: dict[
     """Yields the batches. Records the checksum of the first, and warns if a restart has changed it."""
     for batch in batches:
         if "first" not in details:
-            details["first"] = _fingerprint.checksum(0, batch)
+            details["first"] = expected
+            with diagnostic():
+                details["first"] = _fingerprint.checksum(0, batch)
             if expected not in (None, details["first"]):
                 warn(
+                    "resumed-order",
                     "the stream begins with another batch than before the restart, so the rest of this "
                     "epoch may repeat some examples and miss others",
                     hint="derive its order from the number of the epoch, and turn off persistent_workers",
@@ -160,7 +163,8 @@ def _deliver_epoch(strategy: Strategy, cursor: Cursor, epoch: Epoch) -> Iterator
         if strategy.is_finished:
             raise refused(
                 "the script continues an epoch of a training that has finished",
-                hint="create all models and optimizers before the loop, and join with all of them at once",
+                hint="create all models and optimizers before the loop"
+                + if_script_joins(", and join with all of them at once", otherwise=""),
             )
         progress.reach(cursor)
         strategy.safe_point(Place.BATCH)
@@ -182,6 +186,7 @@ def _deliver_epoch(strategy: Strategy, cursor: Cursor, epoch: Epoch) -> Iterator
 def _warn_about_skipping(strategy: Strategy) -> None:
     if strategy.progress.loop is None and strategy.progress.target is not None:
         warn(
+            "resumed-plain-loop",
             "after the restart, the loader skips the completed batches, but the script's own variables and "
             "counters are not restored; a loop that counts its steps will take too many",
             hint="replace range() in the training loop with windlass.epochs() or windlass.steps()",
@@ -196,6 +201,7 @@ def own_batches(
     def open_epoch(cursor: Cursor) -> Epoch:
         if cursor.is_resumed and cursor.offset and strategy.progress.is_resized:
             warn(
+                "resized-epoch",
                 "the number of workers has changed, so the rest of the interrupted epoch repeats some "
                 "examples and skips others",
                 hint="this is expected once, because the data is partitioned again",

@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from ._errors import refused, warn, with_hint
-from ._runtime import _agreement
+from ._runtime import _agreement, _opacus
 from ._runtime._client_state import ClientStates, LatestStates, StatesByRound, StatesInMemory, serialize
 from ._runtime._federation import discard_update
 from ._runtime._generators import Generators
@@ -84,6 +84,7 @@ class ClientCalls:
                 yield
         finally:
             session.client_log = None
+        _opacus.check_seed()
         if self._count in _agreement.STEPS:
             _agreement.compare(link)
 
@@ -250,6 +251,7 @@ def _work(metrics: dict[str, Any]) -> int | None:
         return int(work)
     if "work" in metrics:
         warn(
+            "invalid-metric",
             "the metric `work` is not a whole number from 1 to 2^40, so the update's work is its examples",
             hint="return the number of examples processed in all local epochs, or rename the metric",
         )
@@ -264,6 +266,7 @@ def _log_metrics(run: Client, metrics: dict[str, Any]) -> None:
             _log(run, found)
     except Refused as error:
         warn(
+            "omitted-metrics",
             f"the metrics that fit() has returned are not logged: {error}",
             hint="return fewer or shorter names",
         )

@@ -1,14 +1,11 @@
 """Training loops that continue at the right iteration after a restart."""
 
 import contextlib
-import sys
 from collections.abc import Generator, Iterable, Iterator
-from types import FrameType
 from typing import Any
 
-from ._errors import refused
+from ._errors import note, refused
 from ._runtime import _island
-from ._runtime._unsaved import UnsavedCheck
 from ._session import session
 from ._state import _objects, _tree
 
@@ -29,20 +26,20 @@ class _Range:
         session.driver.check_call("steps" if self._counts_steps else "epochs")
         session.driver.join_if_ready()
         if (island := _island.current) is None:
-            yield from self._iterate(self._state, sys._getframe(1))
+            yield from self._iterate(self._state)
             return
-        with contextlib.closing(self._iterate(island.joint_state(self._state), sys._getframe(1))) as numbers:
+        with contextlib.closing(self._iterate(island.joint_state(self._state))) as numbers:
             yield from iter(lambda: island.together("continuing its loop", lambda: next(numbers, None)), None)
 
-    def _iterate(self, state: list[Any], caller: FrameType) -> Generator[int, None, None]:
+    def _iterate(self, state: list[Any]) -> Generator[int, None, None]:
         strategy = session.current
         if strategy is None:
             yield from range(self._count)
             return
         strategy.prepare()
         loop = strategy.progress.begin_loop(state, self._counts_steps)
-        is_resumed = strategy.progress.target is not None and loop.iteration < self._count
-        unsaved = UnsavedCheck(caller, self._state, strategy.replica) if is_resumed else None
+        if strategy.progress.target is not None and loop.iteration < self._count:
+            note("the loop resumes; the script's own variables start over, unless they are in state=")
         try:
             while loop.iteration < self._count and not loop.is_broken and not strategy.is_over:
                 if not strategy.is_finished:
@@ -53,8 +50,6 @@ class _Range:
                 strategy.replica.wait_for_steps()
                 loop.iteration, loop.is_broken = loop.iteration + 1, False
                 if not strategy.is_finished:
-                    if unsaved is not None:
-                        unsaved.after_iteration()
                     strategy.end_iteration(loop)
         finally:
             loop.is_running = False

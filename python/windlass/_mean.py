@@ -100,6 +100,7 @@ def _over_workers(
         raise _too_early()
     if link.is_site:
         warn(
+            "local-mean",
             "windlass.mean() returns this site's own value, because a study pools nothing once training "
             "has begun",
             hint="compute statistics of the data before the first batch, and pass validate= to pool metrics",
@@ -107,6 +108,7 @@ def _over_workers(
     examples = strategy.uneven_examples if strategy.averages else None
     if examples is not None and weight != examples and (examples == 0 or weight == 1):
         warn(
+            "uneven-mean",
             f"windlass.mean() counts {'a short batch' if examples else 'a filler'} like a full batch, so "
             "a value that comes from the batch is inexact in the last step of an epoch",
             hint="if training depends on it, pass drop_last=True, and in a stream, also give every "

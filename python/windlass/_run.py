@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from . import _session
+from . import _errors, _session
 from ._errors import refused, warn, with_hint
 from ._runtime import _partition
 from ._runtime._connection import ServerOptimizer
@@ -85,6 +85,7 @@ class Run:
     ) -> None:
         if not named:
             raise refused("there are no parameters to train", hint="pass at least one array to join()")
+        _errors.calls_join = True
         link = launcher()
         self._replica = replica = _ArrayReplica(named, link is not None and link.is_released_format)
         self._strategy: Strategy | None = None
@@ -244,6 +245,7 @@ class Run:
     def _accepts_step(self, strategy: Strategy) -> bool:
         if self.needs_initial_sync:
             warn(
+                "discarded-step",
                 "a worker took its first step from other parameters than the run's, so that step is "
                 "discarded",
                 hint="continue with the result of run.arrays() after join()",

@@ -8,10 +8,11 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, TypeVar
 
-from ._errors import refused, warn
-from ._runtime import _agreement, _exit, _partition
+from ._errors import if_script_joins, refused, warn
+from ._runtime import _agreement, _exit, _opacus, _partition
 from ._runtime._connection import Connection, ServerOptimizer, restarting
-from ._runtime._launcher import Launcher, launcher
+from ._runtime._imports import after_import
+from ._runtime._launcher import Launcher, is_alone, launcher
 from ._state import _local_tensors, _model_file, _random, _study_names, _tree
 from ._state._evaluated_rows import EvaluatedRows, saved_rows
 from ._state._layout import Flat
@@ -139,12 +140,17 @@ def begin(
     if link.is_site and evaluate is not None:
         evaluate = None
         warn(
+            "ignored-argument",
             "evaluate= has no effect in a study",
             hint="pass validate= to evaluate each global model at the site",
         )
     if validate is not None and link.mode not in ("fedavg", "fedbuff"):
         validate = None
-        warn(f"validate= has no effect with `--mode {link.mode}`", hint="pass evaluate= for this mode")
+        warn(
+            "ignored-argument",
+            f"validate= has no effect with `--mode {link.mode}`",
+            hint="pass evaluate= for this mode",
+        )
     _select_local(link, replica, local, evaluates=evaluate is not None)
     if link.study_variables:
         replica.study_names = _study_names.match(replica, link.study_variables)
@@ -203,7 +209,7 @@ def _next_strategy(
     elif (share, optimizer) != (connection.share, connection.optimizer):
         raise refused(
             "a later training needs another strategy, or another optimizer on the servers, than the first",
-            hint='pass share="updates" to every join()',
+            hint=if_script_joins('pass share="updates" to every join()', otherwise="add `--sync-every 1`"),
         )
     training = 0 if session.latest is None else session.latest.progress.training + 1
     if training > 0 and link.has_client_privacy:
@@ -267,6 +273,7 @@ def _connect(
         and Kind.FROZEN in map(replica.kinds().get, variables.names)
     ):
         warn(
+            "frozen-weight-decay",
             "`--weight-decay` also shrinks the frozen parameters",
             hint="remove the flag, and set the weight decay on the script's optimizer",
         )
@@ -369,7 +376,10 @@ def _leave(process: int) -> None:
         if connection.launcher.partition not in ("iid", "own") and not _partition.is_applied:
             raise refused(
                 f"`--partition {connection.launcher.partition}` had no effect on this script",
-                hint="partition the data with windlass.shard(), or pass a DataLoader to join()",
+                hint=if_script_joins(
+                    "partition the data with windlass.shard(), or pass a DataLoader to join()",
+                    otherwise="partition the data with windlass.shard()",
+                ),
             )
         connection.leave()
     except WindlassError as error:
@@ -396,5 +406,7 @@ def log(**metrics: float) -> None:
     session.driver.log({name: float(value) for name, value in metrics.items()})
 
 
-_random.seed_unseeded_builtins()
-_random.seed_unseeded_torch()
+if not is_alone() and not _random.is_in_loader_process():
+    _random.seed_unseeded_builtins()
+    after_import("torch", lambda _: _random.seed_unseeded_torch())
+    _opacus.install()

@@ -57,7 +57,8 @@ def shard(*arrays: Any, labels: Any = None) -> Any:
                 or _is_py_dataset(column)
                 or is_instance(column, "scipy.sparse", "spmatrix", "sparray")
             ):
-                _agreement.record_dataset(f"argument {next(_arguments)} of shard", column)
+                key = f"argument {next(_arguments)} of shard"
+                _agreement.record("datasets", key, _agreement.describe_dataset(column))
         arrays = tuple(_select(array, rows, length) for array in arrays)
     return arrays if len(arrays) > 1 else arrays[0]
 
@@ -169,6 +170,7 @@ def _stages(dataset: Any, kind: str) -> list[Any]:
 def _warn_if_order_differs(dataset: Any) -> None:
     if any(stage._seed == 0 and stage._seed2 == 0 for stage in _stages(dataset, "Shuffle")):
         warn(
+            "unseeded-shuffle",
             "the dataset passed to shard() is shuffled without a seed, so the workers' partitions overlap",
             hint="call shard() before shuffle(), or pass seed= to shuffle()",
         )

@@ -151,4 +151,4 @@ def test_workers_that_train_on_the_same_data_are_reported(workspace):
     python, script = workspace.write(SCRIPT.read_text().replace("in loader:", "in [(x, y)]:"))
     command = python, "-m", "windlass", script, "plain", "{run}"
     _, report, _ = compare(workspace, "--modes sync --workers 2 --no-baselines --", *command)
-    assert any("same first gradient" in text for text in report["warnings"])
+    assert any("[identical-batches]" in text for text in report["warnings"])

@@ -9,7 +9,6 @@ import ranks
 from studies import finish
 from workspace import requires
 
-needs_jax = [requires("jax"), pytest.mark.ci]
 needs_torch = [requires("torch"), pytest.mark.ci]
 needs_opacus = [requires("torch", "opacus"), pytest.mark.ci]
 
@@ -247,7 +246,6 @@ def fit(parameters, config):
     return [parameters[0] + {draw}], {examples}, {{}}
 windlass.train_clients(fit, [np.zeros(1)], clients=4, rounds=1)
 """
-JAX_KEY = "from jax.random import *; g = [key(0)]"
 TORCH_GENERATOR = "import torch; g = [torch.Generator().manual_seed(0)]"
 
 
@@ -255,8 +253,6 @@ TORCH_GENERATOR = "import torch; g = [torch.Generator().manual_seed(0)]"
     ("setup", "draw", "is_repeated"),
     [
         ("g = [np.random.default_rng(0)]", "g[0].random(k + 1).sum()", True),
-        pytest.param(JAX_KEY, "(g.append(split(g.pop())[0]) or 0)", True, marks=needs_jax),
-        pytest.param(JAX_KEY, "float(uniform(fold_in(g[0], k)))", False, marks=needs_jax),
         ("g = np.random.default_rng()", "g.random()", False),
         ("g = [np.random.default_rng(k) for k in range(4)]", "g[k].random() + np.random.rand()", False),
         pytest.param(TORCH_GENERATOR, "torch.rand((), generator=g[0]).item()", True, marks=needs_torch),

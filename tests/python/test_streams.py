@@ -4,6 +4,7 @@ import dataclasses
 import random
 from pathlib import Path
 
+import numpy as np
 import pytest
 from workspace import requires
 
@@ -72,7 +73,11 @@ def streams(part):
     return [Stream(lambda order=order: ({'id': i} for i in order()[part])) for order in orders]
 """
 NO_PARTITION = "windlass.torch.join = functools.partial(windlass.torch.join, partition=False)\n"
-PROCESSES = "DataLoader = functools.partial(DataLoader, num_workers=1, persistent_workers=True)\n"
+# These streams cannot be pickled. test_loader_processes.py and test_stream_property.py also spawn processes.
+PROCESSES = """
+processes = dict(num_workers=1, persistent_workers=True, multiprocessing_context="fork")
+DataLoader = functools.partial(DataLoader, **processes)
+"""
 SETTINGS = [
     pytest.param("", "", id="sync"),
     pytest.param("--mode async", PROCESSES, id="async-processes", marks=pytest.mark.slow),
@@ -106,25 +111,24 @@ import itertools
 torch.set_default_dtype(torch.float64)
 """
 SPLIT_SETTINGS = [
-    pytest.param("", "", id="sync"),
+    pytest.param("", NO_PARTITION, id="sync"),
     pytest.param("--mode async", NO_PARTITION + PROCESSES, id="async-processes", marks=pytest.mark.ci),
 ]
 
 
-def assert_complete_with_independent_noise(epochs):
+def assert_complete(epochs):
     assert [[int(value) for value in epoch] for epoch in epochs] == [ALL] * len(epochs)
-    assert len({round(value % 1, 10) for epoch in epochs for value in epoch}) == 48 * len(epochs)
 
 
 @pytest.mark.parametrize(("flags", "setup"), SPLIT_SETTINGS)
-def test_noise_after_a_split_is_independent_and_leaves_later_shuffles_alone(workspace, flags, setup):
+def test_noise_after_a_split_leaves_later_shuffles_alone(workspace, flags, setup):
     shuffle = "random.sample(list(np.random.permutation(torch.rand(6).multinomial(6).numpy())), 6)"
     noises = ["random.gauss(0, 1)", "np.random.randn()", "torch.randn_like(torch.ones(()))"]
     streams = [f"noisy(chunks(), lambda: {noise})" for noise in noises]
     streams += [f"noisy(range(48), {own}.normal)" for own in ("default_rng()", "at_module_level")]
     datasets = ", ".join(f"Stream(lambda: {stream})" for stream in streams)
     epochs, _ = train(workspace, datasets, flags, GENERATORS + NOISY.format(shuffle=shuffle) + setup)
-    assert_complete_with_independent_noise(epochs)
+    assert_complete(epochs)
 
 
 @pytest.mark.parametrize(("flags", "setup"), SPLIT_SETTINGS)
@@ -133,7 +137,7 @@ def test_seeds_by_rank_and_a_column_of_noise_lose_no_examples(workspace, flags, 
         GENERATORS + NOISY.format(shuffle="np.random.choice(6, 6, False)") + setup + "np.random.seed(rank)"
     )
     stream = "(row | {'noise': torch.randn(2)} for row in noisy(chunks(), lambda: np.random.randn()))"
-    assert_complete_with_independent_noise(train(workspace, f"Stream(lambda: {stream})", flags, setup)[0])
+    assert_complete(train(workspace, f"Stream(lambda: {stream})", flags, setup)[0])
 
 
 def test_a_split_stream_keeps_its_own_seed_and_is_not_restarted_if_reading_consumes_it(workspace):
@@ -145,11 +149,77 @@ def test_a_split_stream_keeps_its_own_seed_and_is_not_restarted_if_reading_consu
     assert [[int(value) for value in epoch] for epoch in epochs] == [ALL, [], ALL, [], chosen, chosen]
 
 
-def test_sorting_by_noise_and_a_shared_helper_lose_no_examples(workspace):
-    setup = GENERATORS + NOISY.format(shuffle="mixed(6)") + "mixed = lambda n: random.sample(range(n), n)"
-    streams = ["noisy(np.random.normal(size=48).argsort(), int)", "noisy(chunks(), lambda: mixed(5)[0])"]
-    epochs, _ = train(workspace, ", ".join(f"Stream(lambda: {stream})" for stream in streams), setup=setup)
-    assert epochs == [ALL] * 4
+def test_sorting_by_noise_loses_no_examples(workspace):
+    stream = "Stream(lambda: noisy(np.random.normal(size=48).argsort(), np.random.normal))"
+    assert_complete(train(workspace, stream, setup=GENERATORS + NOISY.format(shuffle="[]") + NO_PARTITION)[0])
+
+
+def test_workers_add_the_same_noise_unless_it_is_seeded_by_rank_or_is_an_augmentation(workspace):
+    setup = (
+        GENERATORS
+        + NO_PARTITION
+        + """
+torch.set_default_dtype(torch.float64)
+transform = eval("lambda: torch.rand(()).item()", {"__name__": "torchvision.transforms", "torch": torch})
+def noisy(noise, seed=int):
+    seed(rank)
+    return ({'id': i + noise()} for i in range(rank, 48, 2))
+"""
+    )
+    noises = [
+        "np.random.rand",
+        "default_rng().random",
+        "default_rng(rank).random",
+        "random.random, random.seed",
+        "transform",
+    ]
+    epochs, _ = train(workspace, ", ".join(f"Stream(lambda: noisy({n}))" for n in noises), setup=setup)
+    distinct = [len({round(value % 1, 10) for value in epoch}) for epoch in epochs]
+    # The augmentations of the first batch are the same.
+    assert distinct[::2] == distinct[1::2] == [24, 24, 48, 48, 44]
+
+
+def test_a_split_stream_can_repeat_its_draws_for_an_image_and_its_mask(workspace):
+    setup = (
+        GENERATORS
+        + NO_PARTITION
+        + """
+def pairs():
+    for i in range(rank, 48, 2):
+        state, image = torch.get_rng_state(), torch.rand(())
+        torch.set_rng_state(state)
+        yield {'id': i + (image - torch.rand(())).abs()}
+"""
+    )
+    assert train(workspace, "Stream(pairs)", setup=setup)[0] == [ALL] * 2
+
+
+def test_a_generator_that_shuffles_and_splits_loses_no_examples(workspace):
+    setup = (
+        GENERATORS
+        + NO_PARTITION
+        + """
+def DataLoader(*_):
+    yield from ({'id': ids} for ids in torch.randperm(48)[rank::2].split(4))
+"""
+    )
+    assert train(workspace, "None", setup=setup)[0] == [ALL, []]
+
+
+def test_comments_and_other_harmless_edits_do_not_change_the_model(workspace):
+    setup = GENERATORS + NO_PARTITION + NOISY.format(shuffle="random.sample(range(6), 6)")
+    script = SCRIPT.format(setup=setup, datasets="Stream(lambda: noisy(chunks(), np.random.randn))")
+    workspace.train(script, "--workers 2", run="first")
+    workspace.train(script.replace("chunks():", "chunks():\n    # A comment\n    sorted([])"), "--workers 2")
+    assert workspace.model("first")["weight"] == workspace.model()["weight"]
+
+
+def test_an_unsplit_stream_draws_the_numbers_of_a_single_process(workspace):
+    setup = GENERATORS + NOISY.format(shuffle="np.random.permutation(6)") + "np.random.seed(0)"
+    stream = "Stream(lambda: ({'id': i + np.random.rand()} for i in chunks()))"
+    epochs, _ = train(workspace, stream, setup=setup)
+    workspace.run(*workspace.write(SCRIPT.format(setup=setup, datasets=stream)))
+    assert epochs == [sorted(epoch) for epoch in workspace.json("seen-0.json")]
 
 
 KILLED = """
@@ -182,6 +252,18 @@ def test_a_resumed_epoch_repeats_its_order_or_warns(workspace, generator, setup,
     lines = "".join(path.read_text() for path in workspace.path.glob("ids-*")).splitlines()
     trained = {int(number) for line in lines if line.startswith("1 ") for number in line.split()[1:]}
     assert setup or trained == set(ALL)
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("is_upgraded", [False, True])
+def test_a_split_stream_that_an_earlier_version_has_begun_reports_its_new_order(workspace, is_upgraded):
+    earlier = """
+if os.path.exists("killed"):
+    open("run/worker-1.stream-0.json", "w").write('{"is_common": false, "is_identical": false}')
+"""
+    stream = "Stream(lambda: ({'id': i} for i in random.sample(range(48), 48)[rank::2]))"
+    script = SCRIPT.format(setup=GENERATORS + NO_PARTITION + KILLED + earlier * is_upgraded, datasets=stream)
+    assert ("[resumed-order]" in workspace.train(script, "--workers 2 --mode async").stderr) == is_upgraded
 
 
 def test_a_stream_draws_new_numbers_in_each_epoch_although_the_model_draws_too(workspace):
@@ -217,6 +299,19 @@ def test_a_stream_with_unseeded_augmentations_is_partitioned(workspace):
 def test_streams_that_only_begin_alike_are_noticed(workspace, ids, flags):
     epochs, errors = train(workspace, f"Stream(lambda: ({{'id': i}} for i in {ids}))", flags)
     assert set(epochs[1]) == set(ALL) and "begin alike but then differ" in errors
+
+
+def test_two_states_of_numpy_alternate_without_affecting_each_other():
+    from windlass.torch._data._alternate import AlternateState
+
+    np.random.seed(1)
+    oracles, rng = [np.random.RandomState(1), np.random.RandomState(2)], random.Random(0)
+    alternate = AlternateState({"numpy": oracles[1].get_state()})
+    for oracle in oracles * 1000:
+        # NumPy draws normal numbers in pairs, and holds the second one back.
+        for name in rng.choices(["rand", "randn"], k=rng.randrange(3)):
+            assert getattr(np.random, name)() == getattr(oracle, name)()
+        alternate.swap()
 
 
 @dataclasses.dataclass(slots=True)

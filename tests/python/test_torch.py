@@ -19,6 +19,7 @@ torch.manual_seed(0)
 x = torch.randn(480, 6)
 data = torch.utils.data.TensorDataset(x, (x.sum(1) > 0).long())
 loader = torch.utils.data.DataLoader(data, batch_size=16, shuffle={shuffle}, num_workers={loader_workers})
+torch.multiprocessing.set_start_method("fork", force=True)
 model = nn.Sequential(nn.Linear(6, 8), {layer}, nn.Tanh(), nn.Linear(8, 2))
 optimizer = torch.optim.{optimizer}
 loader = windlass.torch.join(model, optimizer, loader, {options})
@@ -242,7 +243,7 @@ def test_buffers_are_synchronized_and_overlap_is_bitwise_identical(workspace):
 @pytest.mark.parametrize(
     ("parts", "message"),
     [
-        ({"after_step": "optimizer.param_groups[0]['momentum'] = 0.5"}, "momentum changed after join()"),
+        ({"after_step": "optimizer.param_groups[0]['momentum'] = 0.5"}, "momentum changed during training"),
         (
             {
                 "options": "overlap=True",

@@ -19,7 +19,7 @@ from torch.utils.checkpoint import checkpoint  # noqa: E402
 from torch.utils.data import DataLoader  # noqa: E402
 
 import windlass.torch  # noqa: E402
-from windlass.torch import _compat, _patches  # noqa: E402
+from windlass.torch import _compat, _patches, _transfer  # noqa: E402
 
 DEVICE = torch.get_default_device()
 BACKEND = "nccl" if DEVICE.type == "cuda" else "gloo"
@@ -87,6 +87,25 @@ def test_the_version_of_a_tensor_counts_in_place_operations():
         assert _compat.version_of(torch.ones(2)) == 0
 
 
+def test_a_tensor_is_not_plain_within_a_transform():
+    found = [_compat.is_plain(torch.ones(2))]
+    torch.vmap(lambda row: found.append(_compat.is_plain(row)) or row)(torch.ones(2))
+    assert found == [True, False]
+
+
+def test_a_tensor_on_apple_s_gpu_is_copied_without_streams():
+    class OnMps(torch.Tensor):
+        device, is_cpu = torch.device("mps", 0), False
+
+        def cpu(self):
+            return self.as_subclass(torch.Tensor).clone()
+
+    tensor = torch.ones(2, device="cpu").as_subclass(OnMps)
+    _transfer.upload([tensor], [torch.zeros(2, device="cpu")])
+    _transfer.mark_ready(tensor)
+    assert _transfer.Handover([tensor]).run(_transfer.download, [tensor])[0].tolist() == [0, 0]
+
+
 def test_a_tensor_owns_its_memory_unless_it_has_a_view():
     tensor = torch.ones(4)
     assert _compat.owns_memory(tensor)
@@ -124,7 +143,7 @@ def test_a_summed_loss_is_recognized(reduction):
 
 def test_sums_and_constant_factors_are_recognized():
     x = torch.ones(3, 2, requires_grad=True)
-    assert [_compat.summed_shape(y.grad_fn) for y in (x.sum(), x.mean())] == [(3, 2), None]
+    assert x.sum().grad_fn.name() == "SumBackward0"
     means = x.mean(), nn.functional.mse_loss(x, 2 * x), x.sum()
     assert [_compat.averaged_elements(y.grad_fn) for y in means] == [6, 6, None]
     results = [x + x, -x, 3 * x, x / 4, torch.tensor(2) * x, x * x, x * x.detach(), x.exp()]
@@ -182,10 +201,10 @@ def test_loaders_go_through_their_patches_and_reveal_their_position(spy):
 
 @pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
 def test_a_loader_draws_each_batch_s_indices_from_a_source_that_belongs_to_the_epoch(spy):
-    calls = spy(_patches.LOADER_NEXT_INDICES)
+    calls, starts = spy(_patches.LOADER_NEXT_INDICES), spy(_patches.LOADER_PROCESSES)
     loader = DataLoader(range(5), batch_size=2, num_workers=1, persistent_workers=True)
     source = _compat.index_source_of(iterator := iter(loader))
-    assert len(list(iterator)) == 3 <= len(calls)
+    assert len(list(iterator)) == 3 <= len(calls) and starts == [(iterator, loader)]
     assert source is not None and _compat.index_source_of(iter(loader)) not in (None, source)
     assert _compat.index_source_of(iter(DataLoader(range(5), batch_size=None))) is None
 

@@ -53,6 +53,29 @@ if windlass.rank() == {rank}:
     model.load_state_dict(model.state_dict())
 train(batches)
 """
+CACHED = """
+class Cached(torch.utils.data.Dataset):
+    def __init__(self):
+        self.rows, self.cache = torch.randn(32, 2), [None] * 32
+    __len__ = lambda self: 32
+    def __getitem__(self, index):
+        self.cache[index] = self.rows[index]
+        return self.cache[index]
+loader = DataLoader(Cached(), 4)
+"""
+SCHEDULE = """
+scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 2 * len(loader) // windlass.world_size())
+batches = join()
+for x in itertools.chain(batches, batches):
+    train([x])
+    scheduler.step()
+assert scheduler.get_last_lr() == [0]
+"""
+BROKEN_CHECKS = """
+from windlass._runtime import _agreement, _fingerprint
+_fingerprint.of_dataset = _agreement._differences = windlass.torch._exchange._loss._terms = None
+"""
+DROPOUT = "model.append(nn.Dropout())\n"
 TORCH_CASES = {
     "plain": ("train(join())", "", None),
     "prefetching": ("train(prefetched(join()))", "", "get the wrong weights"),
@@ -73,17 +96,11 @@ TORCH_CASES = {
         "",
         "clipping applies to each worker's own",
     ),
-    "clamped manual gradients": (MANUAL.format(edit="bias.grad = bias.grad.clamp(0, 1)"), "", "any clipping"),
-    "clipping hook": (
-        "model[1].bias.register_hook(torch.sign)\ntrain(join())",
-        "",
-        "hooks on parameters run",
-    ),
     "opaque dataset": (
         "class Lazy:\n  __len__, __getitem__ = lambda self: 16, lambda self, i: torch.ones(2) * i\n"
         "loader = DataLoader(Lazy(), 4)\ntrain(join())",
         "",
-        "cannot look into a dataset of type Lazy",
+        None,
     ),
     "cross-entropy": (CROSS_ENTROPY.format("") + "\ntrain(join())", "", None),
     "class weights": (CROSS_ENTROPY.format("torch.rand(3)") + "\ntrain(join())", "", "has class weights"),
@@ -93,29 +110,31 @@ TORCH_CASES = {
         "",
         "has class weights",
     ),
-    "summed by hand": ("loss_of = lambda x: model(x).square().sum()\ntrain(join())", "", "is summed"),
-    "summed and scaled": (
-        "loader = DataLoader(torch.randn(24, 2), 4)\n"
-        "loss_of = lambda x: 0.02 * model(x).sum()\ntrain(join())",
+    "summed": (CROSS_ENTROPY.format("reduction='sum'") + "\ntrain(join())", "", "[summed-loss]"),
+    "mixup": (
+        "loss_of = lambda x: (mix := torch.rand(())) * model(x).mean() + (1 - mix) * model(-x).mean()\n"
+        "train(join())",
         "",
-        "is summed",
+        None,
+    ),
+    "cached dataset": (CACHED + "train(join())", "", None),
+    "schedule of the divided length": (SCHEDULE, "", None),
+    "bug in a check": (BROKEN_CHECKS + "train(join())", "", "[failed-check]"),
+    "same batches with dropout": (DROPOUT + "join()\ntrain(loader)", "--mode async", "[identical-batches]"),
+    "own slices with dropout": (DROPOUT + "join()\ntrain(torch.randn(6, 4, 2))", "", None),
+    "one graph with own labels": (
+        "loss_of = lambda x: model(x)[windlass.rank()].mean()\njoin()\ntrain([loader.dataset] * 6)",
+        "",
+        None,
     ),
     "mean over a selection": (
         "loss_of = lambda x: model(x)[: 1 + windlass.rank()].mean()\ntrain(join())",
         "",
         "by another number",
     ),
-    "RMSE": ("loss_of = lambda x: model(x).square().mean().sqrt()\ntrain(join())", "", "such as an RMSE"),
-    "contrastive": ("loss_of = lambda x: (model(x) @ model(-x).T).mean()\ntrain(join())", "", "contrastive"),
-    "RMSE in later epochs": (
-        "train(batches := join())\nloss_of = lambda x: model(x).square().mean().sqrt()\n"
-        "for _ in range(8): train(batches)",
-        "",
-        "such as an RMSE",
-    ),
     "averaged by hand": (
-        "penalty = lambda: torch.nn.utils.parameters_to_vector(model.parameters()).abs().sum()\n"
-        "loss_of = lambda x: model(x).sum() / len(x) + model[1].weight.abs().sum() + penalty()\n"
+        "penalty = lambda: nn.functional.mse_loss(model[1].bias, torch.ones(3), reduction='sum')\n"
+        "loss_of = lambda x: model(x).sum() / len(x) + model[1].weight.norm(dim=0).sum() + penalty()\n"
         "train(join())",
         "",
         None,
@@ -164,7 +183,7 @@ TORCH_CASES = {
 
 
 def check(errors, warning):
-    assert warning in errors if warning else "warning" not in errors
+    assert warning in errors if warning else "warning" not in errors and "note:" not in errors
 
 
 @requires("torch")
@@ -175,30 +194,38 @@ def test_pytorch(workspace, case):
 
 
 @requires("torch")
-@pytest.mark.parametrize(
-    ("loss", "relates"),
-    [
-        ("y.sum(1).topk(2).values.mean()", True),
-        ("y[:, 0].logcumsumexp(0).mean()", True),
-        ("(y[:, :1] - y[None, :, 0]).relu().mean()", True),
-        ("y.sum() / (y.square().sum() + 1)", True),
-        ("y.std()", True),
-        ("torch.cdist(y, y).mean()", True),
-        ("torch.cosine_similarity(y[:, None], y[None], -1).mean()", True),
-        ("y.topk(2).values.mean() + y.log_softmax(-1).std(1).mean()", False),
-        ("(y.sum(1) / y.square().sum(1)).mean()", False),
-        ("(y @ torch.nn.functional.normalize(layer.weight).T).mean() + layer.weight.std()", False),
-        ("y.mean() / layer.bias[0].exp()", False),
-    ],
-)
-def test_losses_that_relate_examples_are_recognized(loss, relates):
-    import torch
+@pytest.mark.parametrize("mode", ["sync", "async"])
+def test_an_unchanged_script_gets_hints_that_it_can_follow(workspace, mode):
+    body = DROPOUT + "train(loader.dataset.split(4))\noptimizer.state_dict()"
+    python, script = workspace.write(TORCH.format(body=body))
+    command = f"windlass train --workers 2 --mode {mode}".split()
+    errors = workspace.run(*command, "--", python, "-m", "windlass", script).stderr
+    assert errors.count("[identical-batches]\nhint: ") == 1 and "join" not in errors and "exact" not in errors
+    if mode == "async":
+        assert "[server-optimizer]\nhint: add `--sync-every 1`" in errors
+        followed = workspace.run(*command, "--sync-every", 1, "--", python, "-m", "windlass", script)
+        assert "[server-optimizer]" not in followed.stderr
 
-    from windlass.torch._exchange._loss import _relates_examples
 
-    layer = torch.nn.Linear(4, 4)
-    value = eval(loss, {"torch": torch, "layer": layer, "y": layer(torch.randn(4, 4))})
-    assert _relates_examples(value.grad_fn, examples=4) == relates
+@requires("torch")
+@pytest.mark.ci
+@pytest.mark.parametrize("compiled", ["model", "loss_of"])
+def test_watching_the_inputs_does_not_disturb_a_compiled_model(workspace, compiled):
+    body = f"""
+join()
+torch._dynamo.config.error_on_recompile, call = True, nn.Module.__call__
+{compiled} = torch.compile({compiled}, backend="eager", fullgraph=True)
+train(torch.randn(6, 4, 2))
+assert nn.Module.__call__ is call
+"""
+    check(workspace.train(TORCH.format(body=body), "--workers 2 --servers 1").stderr.lower(), None)
+
+
+@requires("torch")
+def test_a_script_silences_a_warning_by_its_name(workspace):
+    body = "import os\nos.environ['WINDLASS_IGNORE_WARNINGS'] = 'float64, extra-state'" + EXTRA_STATE
+    errors = workspace.train(TORCH.format(body=body + "train(prefetched(join()))"), "--workers 2").stderr
+    assert re.findall(r"^warning: .* \[(.*)\]$", errors, re.MULTILINE) == ["prefetching"]
 
 
 @requires("torch")
@@ -296,6 +323,10 @@ model.compile("sgd", keras.losses.MeanSquaredError(reduction="sum"))
 model.fit(x, y, batch_size=10, validation_split=0.2, verbose=0, callbacks=[windlass.keras.Share()])
 model.compile("sgd", lambda y, found: keras.ops.sqrt(keras.ops.mean((y - found) ** 2)))
 model.fit(x, y, batch_size=10, verbose=0, callbacks=[windlass.keras.Share()])
+model = keras.Sequential([keras.Input((3,)), keras.layers.Dropout(0.5), keras.layers.Dense(3)])
+model.compile("sgd", "mse")
+x = np.random.default_rng(0).normal(size=(40, 3))
+model.fit(x, x, batch_size=10, shuffle=False, verbose=0, callbacks=[windlass.keras.Share()])
 """
 
 
@@ -308,7 +339,7 @@ def test_keras(workspace):
         and "not a mean over the examples" in errors
     )
     assert "validation_split holds out" in errors and "as with an RMSE" in errors
-    assert "only if the loss is a mean of per-example losses" in errors
+    assert errors.count("[identical-batches]") == 1
 
 
 @pytest.mark.parametrize(
@@ -325,6 +356,7 @@ def test_parameters_that_are_replaced_instead_of_stepped(workspace, sizes, warni
     run = windlass.join({{"w": np.zeros(200, np.float32)}})
     for size in {sizes}:
         run.share([run.arrays()[0] + size], examples=1)
+    run.finish()
     """
     check(workspace.train(source, "--workers 2 --servers 1 --mode async").stderr, warning)
 
@@ -341,30 +373,24 @@ def test_jax_keys_that_are_replaced_by_those_of_rank_0(workspace):
 
 
 RESTARTED = """
-import copy, os, pathlib, numpy as np
+import os, pathlib
 def main():
-    batches, ema, rng = join(share="updates"), copy.deepcopy(model), np.random.default_rng(0)
-    best, count, overwritten, alias = dict(epoch=-1), 0, 0, model
-    for epoch in windlass.epochs(4, state=STATE):
-        overwritten = epoch
+    batches, history = join(share="updates"), []
+    for epoch in windlass.epochs(4):
         train(batches)
-        ema[1].bias.data.add_(rng.random())
-        best["epoch"], count = overwritten, count + INCREMENT
+        history.append(epoch)
         if epoch == 1 and not pathlib.Path("killed").exists():
             pathlib.Path("killed").touch()
             os.kill(os.getpid(), 9)
+    print("epochs", history)
 main()
 """
 
 
 @requires("torch")
-@pytest.mark.parametrize(
-    ("state", "increment", "names"), [("[]", "1", ["best, count, ema, rng"]), ("[best, ema, rng]", "0", [])]
-)
-def test_a_restart_names_the_variables_that_it_has_reset(workspace, state, increment, names):
-    body = RESTARTED.replace("STATE", state).replace("INCREMENT", increment)
-    errors = workspace.train(TORCH.format(body=body), "--workers 1 --servers 1").stderr
-    assert re.findall("that the loop changes: (.*)", errors) == names
+def test_a_loop_in_a_function_resumes_with_one_note_about_its_variables(workspace):
+    done = workspace.train(TORCH.format(body=RESTARTED), "--workers 1 --servers 1")
+    assert "epochs [1, 2, 3]" in done.stdout and done.stderr.count("unless they are in state=") == 1
 
 
 FOLLOWED_HINT = """

@@ -6,13 +6,15 @@ so that worker 0 shows it too. No worker waits for another, so the comparison is
 
 import functools
 import json
+import math
 import shlex
 import sys
 import zlib
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
-from .._errors import note, warn
+from .._errors import diagnostic, if_script_joins, warn
 from .._windlass import RolledBack, RunEnded
 from . import _fingerprint
 from ._launcher import Launcher
@@ -25,6 +27,7 @@ _CONFIG_SUFFIXES = (".json", ".toml", ".yaml", ".yml")
 # These keep a post within the coordinator's limits.
 _FILES_MAX, _RECORDS_MAX, _TEXT_MAX = 1000, 16, 1000
 _WARNINGS_MAX = 4
+_BATCHES = 3
 _ARGUMENTS = sys.argv[1:]
 
 NORMALIZE_HINT = (
@@ -32,8 +35,16 @@ NORMALIZE_HINT = (
     "windlass.mean() of the total weight"
 )
 
-Kind = Literal["datasets", "draws", "frozen", "loss factors", "loads", "streams", "whole loaders"]
+Kind = Literal["batches", "datasets", "draws", "frozen", "loss factors", "loads", "streams", "whole loaders"]
 _records: dict[str, dict[str, Any]] = {}
+
+
+class Difference(NamedTuple):
+    """The warning about one result of the comparison."""
+
+    name: str
+    problem: str
+    hint: str
 
 
 def record(kind: Kind, key: str, value: Any) -> None:
@@ -42,18 +53,45 @@ def record(kind: Kind, key: str, value: Any) -> None:
         records[key] = value
 
 
-def record_dataset(key: str, dataset: Any) -> None:
-    """Records a dataset that the workers partition by position."""
+def describe_dataset(dataset: Any) -> _fingerprint.Fingerprint:
+    """Summarizes a dataset for `record`. Call this before loading a batch, which may fill a cache in it."""
     if len(_records.get("datasets", ())) < _RECORDS_MAX:
-        columns = _fingerprint.of_dataset(dataset)
-        record("datasets", key, [[len(dataset)], *columns])
-        if not columns:
-            note(
-                f"Windlass cannot look into a dataset of type {type(dataset).__name__}, so it assumes that "
-                "all workers have its examples in the same order"
-            )
+        with diagnostic():
+            return [[len(dataset)], *_fingerprint.of_dataset(dataset)]
+    return []
 
 
+class BatchRecorder:
+    """Records a few consecutive batches, which should differ from those of the other workers."""
+
+    def __init__(self, key: str) -> None:
+        self._key, self.remaining = key, _BATCHES
+        self._checksums: list[int] = []
+
+    def add(self, batch: Any) -> None:
+        """Called with each batch. A constant one, such as a whole graph, says nothing about the examples."""
+        if self.remaining:
+            self.remaining -= 1
+            with diagnostic():
+                self._checksums.append(_fingerprint.checksum(0, batch))
+            if not self.remaining and len(set(self._checksums)) > 1:
+                record("batches", self._key, self._checksums)
+
+
+def identical_batches() -> Difference:
+    """Returns the warning for workers whose inputs or gradients are equal."""
+    return Difference(
+        "identical-batches",
+        "the workers seem to train on the same batches, so they repeat each other's work",
+        if_script_joins(
+            "partition the data with windlass.shard(), or iterate over the loader that "
+            "windlass.torch.join() returns",
+            otherwise="partition the data with windlass.shard(), or read it through a PyTorch DataLoader",
+        ),
+    )
+
+
+@diagnostic()
 def compare(link: Launcher) -> None:
     """Compares what is known so far."""
     if link.client is None or link.is_private or link.size == 1 or not (link.is_node or _records):
@@ -61,7 +99,7 @@ def compare(link: Launcher) -> None:
     own = _records | (_describe_node(link) if link.is_node else {})
     try:
         first = link.client.post("agreement", b"" if link.rank else json.dumps(own).encode())[0]
-        found = _differences(link, own, json.loads(first)) if first and link.rank else []
+        found = list(_differences(link, own, json.loads(first))) if first and link.rank else []
         posted = link.client.post("disagreement", json.dumps(found).encode() if found else b"")
     except RolledBack:
         link.restart()
@@ -69,8 +107,8 @@ def compare(link: Launcher) -> None:
         return  # The next call rejoins, or reports the end.
     if link.rank == 0:
         found = [difference for text in posted if text for difference in json.loads(text)]
-    for problem, hint in found[:_WARNINGS_MAX]:
-        warn(problem, hint=hint)
+    for name, problem, hint in found[:_WARNINGS_MAX]:
+        warn(name, problem, hint=hint)
 
 
 def _describe_node(link: Launcher) -> dict[str, Any]:
@@ -92,63 +130,76 @@ def _hash(path: Path) -> int | None:
         return None
 
 
-def _differences(link: Launcher, own: dict[str, Any], first: dict[str, Any]) -> list[tuple[str, str]]:
-    """Returns each problem with its hint."""
-
+def _differences(link: Launcher, own: dict[str, Any], first: dict[str, Any]) -> Iterator[Difference]:
     def pairs(kind: str) -> list[tuple[Any, Any]]:
         others = first.get(kind, {})
         return [(value, others[key]) for key, value in own.get(kind, {}).items() if key in others]
 
-    found, worker = [], f"worker {link.rank}"
+    worker = f"worker {link.rank}"
     files = [
         name for (name, ours), (_, theirs) in pairs("files") if None not in (ours, theirs) and ours != theirs
     ]
     if files:
         problem = f"the copy of {', '.join(files)[:_TEXT_MAX]} on {worker} differs from that on worker 0"
-        found.append((problem, "copy the same files to every node, and start a new run"))
+        yield Difference("different-files", problem, "copy the same files to every node, and start a new run")
     command_hint = "unless that is intended, stop the run, and start the same command on every node"
     if own.get("run") != first.get("run"):
         problem = f"{worker} was started for the run {own.get('run')}, but has joined {first.get('run')}"
-        found.append((problem, command_hint))
+        yield Difference("different-command", problem, command_hint)
     if own.get("arguments") != first.get("arguments") and link.partition != "own":
         ours, theirs = (str(node.get("arguments"))[:_TEXT_MAX] for node in (own, first))
-        found.append(
-            (f"the script has the arguments `{ours}` on {worker}, but `{theirs}` on worker 0", command_hint)
-        )
-    if not all(_fingerprint.are_equal(*pair) for pair in pairs("datasets")):
+        problem = f"the script has the arguments `{ours}` on {worker}, but `{theirs}` on worker 0"
+        yield Difference("different-command", problem, command_hint)
+    if not all(_fingerprint.are_equal(*pair) for pair in pairs("datasets") if all(pair)):
         problem = (
             f"the data of {worker} differs from that of worker 0, or is in another order, so their "
             "partitions overlap and miss examples"
         )
-        found.append((problem, "sort lists of files, seed any split, and partition only common data"))
+        yield Difference(
+            "different-data", problem, "sort lists of files, seed any split, and partition only common data"
+        )
+    if any(ours == theirs for ours, theirs in pairs("batches")):
+        yield identical_batches()
     if any(ours != theirs for ours, theirs in pairs("streams")):
         problem = (
             f"some batches in the stream of {worker} differ from those of worker 0, so taking every n-th "
             "batch repeats and misses examples, unless random augmentations are the only difference"
         )
-        found.append((problem, "sort lists of files, and seed the stream's shuffles"))
+        yield Difference("different-streams", problem, "sort lists of files, and seed the stream's shuffles")
     if any(_fingerprint.are_equal(*pair) for pair in pairs("whole loaders")):
         problem = (
             f"a loader gives {worker} the same batches as worker 0, because its DistributedSampler spans "
             "only the processes of one worker"
         )
-        found.append((problem, "pass the loader to join(), or partition its data with windlass.shard()"))
+        yield Difference("overlapping-samplers", problem, "partition its data with windlass.shard()")
     for library in sorted({ours for ours, _ in pairs("draws")}):
         problem = (
             f"clients use a `{library}` generator that has the same state on several workers, so they draw "
             "the same numbers, at least in each worker's first call, unless they seed it again"
         )
-        found.append((problem, "create it in the client's function, with the seed np.random.randint(2**31)"))
+        yield Difference(
+            "identical-draws",
+            problem,
+            "create it in the client's function, with the seed np.random.randint(2**31)",
+        )
     if any(ours != theirs for ours, theirs in pairs("frozen")):
         problem = f"the frozen parameters of {worker} differ from those of worker 0, and are not synchronized"
-        found.append((problem, "load them on every worker"))
-    if not all(_fingerprint.are_close(*pair) for pair in pairs("loss factors")):
+        yield Difference("different-frozen-parameters", problem, "load them on every worker")
+    if not all(_weigh_alike(*pair) for pair in pairs("loss factors")):
         problem = (
             "each worker divides its loss by another number, such as its count of tokens, so the gradient "
             "differs from that of the joined batch, as it does under DDP"
         )
-        found.append((problem, NORMALIZE_HINT))
+        yield Difference("loss-normalization", problem, NORMALIZE_HINT)
     if any(ours > theirs for ours, theirs in pairs("loads")):
         problem = f"{worker} loaded weights when worker 0 did not, so they did not replace those of the run"
-        found.append((problem, "load them on worker 0 too, and base the decision on windlass.mean()"))
-    return found
+        yield Difference(
+            "different-weights",
+            problem,
+            "load them on worker 0 too, and base the decision on windlass.mean()",
+        )
+
+
+def _weigh_alike(ours: list[float], theirs: list[float]) -> bool:
+    """Under mixup, each worker divides the same total weight among the terms of its loss in another way."""
+    return _fingerprint.are_close(ours, theirs) or math.isclose(sum(ours), sum(theirs), rel_tol=1e-6)

@@ -66,6 +66,7 @@ class StatesByRound:
         _check_shared(self._run_directory)
         if is_first_call and round_ > 0 and not self._files.directory.exists():
             warn(
+                "lost-client-state",
                 f"{self._files.directory} does not exist, so any client state of earlier rounds is lost",
                 hint="copy that directory together with the checkpoints",
             )
@@ -89,6 +90,7 @@ class LatestStates:
         state = self._files.read(client, 0)
         if state and round_ == 0:
             warn(
+                "lost-client-state",
                 "clients start again from their first round with their latest state, which may include "
                 "updates that the model has lost",
                 hint="use `--mode fedavg`, where client state is rolled back together with the model",

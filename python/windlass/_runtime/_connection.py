@@ -133,7 +133,7 @@ class Connection:
 
     def start_over(self, reason: str, hint: str = _LOOP_HINT) -> NoReturn:
         """Restarts the script, which then skips nothing."""
-        warn(f"{reason}, so it starts again from its first step", hint=hint)
+        warn("starts-over", f"{reason}, so it starts again from its first step", hint=hint)
         self.launcher.restart(start_over=True)
 
     def diverge(self, problem: str) -> NoReturn:

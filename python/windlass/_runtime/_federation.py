@@ -5,7 +5,7 @@ import sys
 from collections.abc import Callable, Mapping
 from typing import Any, NoReturn
 
-from .._errors import note, refused, warn
+from .._errors import if_script_joins, note, refused, warn
 from .._state import _random
 from .._windlass import Client
 
@@ -14,6 +14,7 @@ def discard_update(run: Client, client: int, is_site: bool = False) -> None:
     """Reports an update that is not finite, instead of pushing it."""
     owner = "this site" if is_site else f"client {client}"
     warn(
+        "non-finite-update",
         f"an update of {owner} contains NaN or infinity, so it is discarded",
         hint="lower the learning rate, or check the data for NaN",
     )
@@ -24,7 +25,10 @@ def cannot_validate() -> Exception:
     """Returns the error for a site that only validates, but whose script does not."""
     return refused(
         "`--validate-only` requires a script that validates",
-        hint="pass validate= to join(), or validation_data to a Keras fit()",
+        hint=if_script_joins(
+            "pass validate= to join()",
+            otherwise="call windlass.torch.validate_with(), or give the trainer or fit() validation data",
+        ),
     )
 
 
@@ -45,9 +49,14 @@ def run_validation(validate: Callable[[], Any]) -> tuple[int, dict[str, float]]:
             hint='for example, return {"accuracy": correct / total, "loss": loss}, total',
         )
     if not 0 <= numbers.get("accuracy", 0) <= 1:
-        warn("validate= returned an accuracy outside [0, 1], which is ignored", hint="return a fraction")
+        warn(
+            "invalid-metric",
+            "validate= returned an accuracy outside [0, 1], which is ignored",
+            hint="return a fraction",
+        )
     for name in (name for name, number in numbers.items() if examples and not math.isfinite(number)):
         warn(
+            "invalid-metric",
             f"the validation metric {name} is NaN or infinite, so the mean over the sites omits this site",
             hint="check the held-out data; an AUC, for example, needs examples of both classes",
         )

@@ -18,8 +18,8 @@ import numpy as np
 
 from .._state import _random
 from .._state._own_generators import (
-    among,
     digest,
+    generators_in,
     in_states,
     is_unseeded_numpy,
     reachable,
@@ -30,7 +30,7 @@ from . import _agreement
 
 
 class Generators:
-    """The generators in this process, except the global ones of Python, NumPy and PyTorch."""
+    """The generators that clients use, except the global ones of Python, NumPy and PyTorch."""
 
     def __init__(self, functions: Sequence[Any]) -> None:
         self._functions = functions
@@ -42,19 +42,19 @@ class Generators:
         self._keras: dict[Any, int] = {}
 
     def find(self) -> None:
-        """Searches the whole heap."""
+        """Searches what the functions can reach, and the heap for the generators of Keras."""
         # At a site, a call that is repeated must not repeat its noise.
         functions = () if _random.has_secrets() else self._functions
         named = [own for root in functions for own in reachable(root, through_containers=False)]
         named = [own for own in named if not is_unseeded_numpy(own)]
         # `Generator.spawn` draws from the seed sequence.
         sequences = [own.bit_generator.seed_seq for own in named if isinstance(own, np.random.Generator)]
-        self._shared = among(named + sequences)
-        # The garbage collector does not track PyTorch's generators, only the objects that refer to them.
-        heap = gc.get_referents(*gc.get_objects())
-        self._all = among([*heap, *self._shared])
+        self._shared = generators_in(named + sequences)
+        self._all = reachable(self._functions, through_containers=True)
         if (kind := getattr(sys.modules.get("keras.random"), "SeedGenerator", None)) is not None:
-            for generator in {value for value in heap if type(value) is kind} - self._keras.keys():
+            for generator in {
+                value for value in gc.get_objects() if type(value) is kind
+            } - self._keras.keys():
                 # One that was created during tracing cannot be read. Each backend has its own error.
                 with contextlib.suppress(Exception):
                     self._keras[generator] = abs(int(generator.state.numpy()[0]))
@@ -78,17 +78,11 @@ class Generators:
     @contextlib.contextmanager
     def recording_draws(self) -> Iterator[None]:
         """Records the first state of each generator that the block draws from, to compare between workers."""
-        before, keys = (
-            [(_state(generator), _torch_seed(generator)) for generator in self._all],
-            _jax_keys(),
-        )
+        before = [(_state(generator), _torch_seed(generator)) for generator in self._all]
         yield
         for generator, (state, seed) in zip(self._all, before, strict=True):
             if _state(generator) != state and _torch_seed(generator) == seed:
                 _agreement.record("draws", state, type(generator).__module__.partition(".")[0])
-        # A script advances a key by replacing it.
-        for key in keys - _jax_keys():
-            _agreement.record("draws", key, "jax")
 
 
 def _state(generator: Any) -> str:
@@ -98,14 +92,3 @@ def _state(generator: Any) -> str:
 def _torch_seed(generator: Any) -> int | None:
     """Only PyTorch's generators reveal that they have been seeded again."""
     return generator.initial_seed() if hasattr(generator, "initial_seed") else None
-
-
-def _jax_keys() -> set[str]:
-    # Keras imports JAX with any backend, and asking for arrays would then make JAX take a GPU.
-    if (jax := sys.modules.get("jax")) is None or "keras" in sys.modules:
-        return set()
-    gc.collect()
-    arrays = jax.live_arrays()
-    return {
-        hex(digest(array.tolist())) for array in arrays if array.shape == (2,) and array.dtype == np.uint32
-    }

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from .. import _errors
-from .._errors import refused
+from .._errors import if_script_joins, refused
 from .._state import _objects, _tree
 from .._windlass import Refused, RunEnded
 
@@ -137,7 +137,10 @@ class Island:
             if other != activity:
                 raise refused(
                     f"process 0 of the worker is {activity}, but process {index} is {other}",
-                    hint="make the same calls in all processes, and pass the loader to join()",
+                    hint=if_script_joins(
+                        "make the same calls in all processes, and pass the loader to join()",
+                        otherwise="make the same calls in all processes",
+                    ),
                 )
             values.append(value)
         return values

@@ -1,8 +1,10 @@
 """The connection to the launcher (`windlass train` or `windlass join`) that started this script."""
 
 import contextlib
+import fcntl
 import json
 import math
+import multiprocessing
 import os
 import select
 import signal
@@ -46,6 +48,7 @@ class Launcher(Hello):
     """A Unix socket that carries lines of JSON, some of them followed by the parameters as float32."""
 
     def __init__(self, path: str) -> None:
+        _claim(path)
         self._socket = socket.socket(socket.AF_UNIX)
         try:
             self._socket.connect(path)
@@ -222,6 +225,28 @@ class Launcher(Hello):
         return client
 
 
+def _is_child() -> bool:
+    """Whether `multiprocessing` has started this process. It has no parent while it imports the script."""
+    is_spawned = any("from multiprocessing." in argument for argument in sys.orig_argv)
+    return is_spawned or multiprocessing.parent_process() is not None
+
+
+def _claim(path: str) -> None:
+    """Raises `Refused` in a second process of one worker, for which the launcher would never answer."""
+    # Some file systems have no locks. The file stays open, and locked, until this process exits.
+    with contextlib.suppress(OSError):
+        try:
+            fcntl.lockf(os.open(f"{path}.lock", os.O_CREAT | os.O_WRONLY), fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            # The script itself may follow a process that is still exiting.
+            if _is_child():
+                raise refused(
+                    "a process that the script has started tries to join the run too",
+                    hint='train under `if __name__ == "__main__":`, and without mp.spawn, because the '
+                    "launcher starts one process per rank",
+                ) from None
+
+
 def _metrics_message(result: Any) -> dict[str, Any]:
     """Converts the result of `evaluate`, an accuracy or a dict of metrics, to the launcher's format."""
     named = dict(result) if isinstance(result, Mapping) else {"accuracy": result}
@@ -286,9 +311,9 @@ def worker_settings() -> dict[str, Any]:
 
 
 def worker_info() -> WorkerInfo:
-    """Returns this worker's position in the run."""
+    """Returns this worker's position in the run. Any process of the worker may ask, such as a loader's."""
     is_one_of_several = _island.current is not None or TORCHRUN_VARIABLE in os.environ
-    if _connection is None and is_one_of_several and not is_alone():
+    if _connection is None and not is_alone() and (is_one_of_several or _is_child()):
         return WorkerInfo(*map(worker_settings().__getitem__, WorkerInfo._fields))
     connection = launcher()
     if connection is None:

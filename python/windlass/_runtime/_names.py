@@ -25,11 +25,13 @@ def check(hello: Hello) -> None:
         listed = f"{expected[:_SHOWN_MAX]}{' and more' * (len(expected) > _SHOWN_MAX)}"
         if own and not expected:
             warn(
+                "undeclared-names",
                 f"the study has no names of {kind}, so those of this script cannot be checked",
                 hint="ask the organizer to run `windlass describe` on a script that declares them",
             )
         elif expected and not own:
             warn(
+                "undeclared-names",
                 f"this script declares no {kind}, so they cannot be checked against the study's: {listed}",
                 hint=f"call windlass.declare({kind}=...) first",
             )

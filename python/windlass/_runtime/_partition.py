@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from .._errors import note, refused
+from .._errors import if_script_joins, note, refused
 from .._state._devices import as_array
 from .._windlass import partition as split_examples
 from ._launcher import worker_info
@@ -39,7 +39,10 @@ def rows(length: int, labels: Labels | None = None) -> NDArray[np.int64]:
 
 def _classes(length: int, labels: Labels | None, partition: str) -> NDArray[np.uint32]:
     found = None if labels is None else labels()
-    hint = "pass the class of each example as labels= to shard() or join()"
+    hint = if_script_joins(
+        "pass the class of each example as labels= to shard() or join()",
+        otherwise="partition the data with windlass.shard(), and pass the class of each example as labels=",
+    )
     if found is None:
         raise refused(f"`--partition {partition}` needs the labels of the examples", hint=hint)
     array = as_array(found)

@@ -37,6 +37,7 @@ class Setup:
         if not self._hello.is_site or weight == 0:
             return np.full(value.shape, np.nan)
         warn(
+            "local-mean",
             "windlass.mean() returns this site's own value, because no site has contributed one",
             hint="pass the number of rows as weight=, or lower `--min-rows`, and start another run",
         )
@@ -72,6 +73,7 @@ class Setup:
             return True
         found = f"only {rows:g}" if rows else "an unknown number of"
         warn(
+            "too-few-rows",
             f"this site does not contribute to windlass.mean(), because its value covers {found} rows",
             hint=f"pass the number of rows as weight=; `--min-rows` requires {least}",
         )

@@ -54,6 +54,7 @@ def _entry(owner: Any, name: str) -> bytes:
             return _tree.dumps(("object", _objects.capture(value)))
     except TypeError as error:
         warn(
+            "unsaved-state",
             f"the attribute `{name}` of {type(owner).__name__} will not survive a restart: {error}",
             hint="if it affects the result, store arrays, numbers, lists and dicts instead",
         )

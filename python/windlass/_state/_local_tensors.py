@@ -45,9 +45,10 @@ def warn_if_untrained(replica: Replica) -> None:
     """Called at a site that validates a model which it has not trained."""
     if replica.local:
         warn(
+            "untrained-local-tensors",
             f"this site has not trained its local tensors, such as {replica.local[0]}, so it validates "
             "with the values that its script has given them",
-            hint="fit or load them before join()",
+            hint="fit or load them before training begins",
         )
 
 

@@ -63,6 +63,7 @@ def _write(path: Path, outline: Named, read_part: Callable[[list[str]], Named]) 
             if error.errno not in (errno.ENOSPC, errno.EDQUOT):
                 raise
             warn(
+                "unsaved-model",
                 f"the trained model cannot be saved yet: {error.strerror}",
                 hint=f"free some space in {path.parent}",
             )

@@ -22,7 +22,7 @@ _OBJECTS_MAX, _ITEMS_MAX = 20_000, 64
 _LIBRARIES = sys.stdlib_module_names | {"builtins", "numpy", "torch", "windlass"}
 
 
-def among(values: Iterable[Any]) -> list[Any]:
+def generators_in(values: Iterable[Any]) -> list[Any]:
     """Returns the distinct generators among these objects, except for the global ones."""
     kinds = [random.Random, np.random.Generator, np.random.RandomState, np.random.SeedSequence]
     methods: list[Any] = [random.random, np.random.rand]
@@ -38,18 +38,13 @@ def among(values: Iterable[Any]) -> list[Any]:
 
 def reachable(root: Any, through_containers: bool) -> list[Any]:
     """Returns the generators that an object or its code can use, in the same order on every worker."""
-    return among(reachable_objects(root, through_containers))
-
-
-def reachable_objects(root: Any, through_containers: bool) -> list[Any]:
-    """Returns the objects, functions and classes that an object or its code can use."""
     seen, queue = {id(root): root}, collections.deque([root])
     while queue and len(seen) < _OBJECTS_MAX:
         for value in _references(queue.popleft(), through_containers):
             if id(value) not in seen and type(value) not in (int, float, str, bytes):
                 seen[id(value)] = value
                 queue.append(value)
-    return list(seen.values())
+    return generators_in(seen.values())
 
 
 def _references(value: Any, through_containers: bool) -> Iterable[Any]:
@@ -67,14 +62,14 @@ def _references(value: Any, through_containers: bool) -> Iterable[Any]:
     if kind is types.GeneratorType and (frame := value.gi_frame) is not None:
         return [*frame.f_locals.values(), *_globals_of(frame.f_code, frame.f_globals)]
     if issubclass(kind, type):
-        return [] if is_library(value.__module__) else [*vars(value).values(), *value.__bases__]
+        return [] if _is_library(value.__module__) else [*vars(value).values(), *value.__bases__]
     if not issubclass(kind, types.ModuleType):
         with contextlib.suppress(AttributeError, TypeError):
             return [*object.__getattribute__(value, "__dict__").values(), kind]
     return []
 
 
-def is_library(module: object) -> bool:
+def _is_library(module: object) -> bool:
     """Whether a module belongs to Python, NumPy, PyTorch or Windlass."""
     return str(module).partition(".")[0] in _LIBRARIES
 
@@ -89,7 +84,7 @@ def _used_by(function: types.FunctionType) -> Iterator[Any]:
 
 
 def _globals_of(code: types.CodeType, scope: dict[str, Any]) -> Iterator[Any]:
-    if is_library(scope.get("__name__")) or "site-packages" in code.co_filename:
+    if _is_library(scope.get("__name__")) or "site-packages" in code.co_filename:
         return
     for value in map(scope.get, code.co_names):
         yield from map(vars(value).get, code.co_names) if type(value) is types.ModuleType else [value]

@@ -9,19 +9,22 @@ The generators of GPUs are seeded and made secret together with PyTorch's genera
 import contextlib
 import os
 import random
+import secrets
 import sys
 from collections.abc import Collection, Iterator
 from typing import Any, cast
 
 import numpy as np
+from numpy.typing import NDArray
 
 from .._errors import note
+from . import _tree
 from ._devices import initialized_gpus
 
 # The launcher passes the run's seed in this variable.
 _SEED_VARIABLE = "WINDLASS_SEED"
-# The first word of NumPy's global generator if its seed came from the operating system.
-_NUMPY_UNSEEDED = 1 << 31
+# The first word of a Mersenne Twister that has not drawn, unless `np.random.seed` has given it a number.
+_UNDRAWN = 1 << 31
 # A generator that has drawn this many times 624 numbers is taken to have a seed of its own.
 _KEYS_MAX = 2000
 _GENERATORS = frozenset(["python", "numpy", "torch"])
@@ -29,22 +32,50 @@ _GENERATORS = frozenset(["python", "numpy", "torch"])
 _secret: set[str] = set()
 # The seeds that PyTorch has been given in place of one from the operating system.
 _default_torch_seeds: set[int] = set()
+# The seed that PyTorch would have now, if the script had imported it earlier.
+_late_torch_seed: int | None = None
 
 
 def seed_unseeded_builtins() -> None:
     """Gives NumPy and `random` the run's seed, unless the script has chosen one before importing Windlass."""
+    if _SEED_VARIABLE not in os.environ:
+        return
     numpy_state: Any = np.random.get_state()
-    if _SEED_VARIABLE in os.environ and numpy_state[1][0] == _NUMPY_UNSEEDED:
+    if is_numpy_unseeded := numpy_state[1][0] == _UNDRAWN:
         # This generator has a `seed_seq` until the script calls `np.random.seed`.
         np.random.set_bit_generator(np.random.MT19937())
-        # The state of `random` does not reveal whether it was seeded, so it follows the other two.
-        _seed(_common_seed(), ["numpy"] if is_torch_seeded() else ["numpy", "python"])
+        _seed(_common_seed(), ["numpy"])
+    words = np.array(random.getstate()[1][:-1], np.uint32)
+    # Once `random` has drawn, its state no longer reveals its seed, so it follows the other two.
+    if _has_long_seed(words) if words[0] == _UNDRAWN else is_numpy_unseeded and not is_torch_seeded():
+        _seed(_common_seed(), ["python"])
+
+
+def _has_long_seed(words: NDArray[np.uint32]) -> bool:
+    """Whether a new state of `random` comes from the operating system's 624 words, rather than from a number.
+
+    This undoes the two loops of the Mersenne Twister's `init_by_array`, which repeats a short seed.
+    """
+
+    def mix(previous: NDArray[np.uint32], factor: int) -> Any:
+        return (previous ^ (previous >> 30)) * np.uint32(factor)
+
+    initial: Any = np.random.RandomState(19650218).get_state()
+    halfway = (words[3:] + np.arange(3, len(words), dtype=np.uint32)) ^ mix(words[2:-1], 1566083941)
+    repeated_seed = halfway[1:] - (initial[1][4:] ^ mix(halfway[:-1], 1664525))
+    return len(set(repeated_seed.tolist())) > len(words) // 2
 
 
 def seed_unseeded_torch() -> None:
     """Gives PyTorch the run's seed, unless the script has already chosen one."""
-    if _SEED_VARIABLE in os.environ and "torch" in sys.modules and _torch_seed() >= 1 << 32:
-        _seed(_common_seed(), {"torch"} - _secret)
+    if _SEED_VARIABLE in os.environ and _torch_seed() >= 1 << 32:
+        _seed(_common_seed() if _late_torch_seed is None else _late_torch_seed, {"torch"} - _secret)
+
+
+def is_in_loader_process() -> bool:
+    """Whether a DataLoader has started this process, and has seeded its generators."""
+    data = sys.modules.get("torch.utils.data")
+    return data is not None and data.get_worker_info() is not None
 
 
 def _common_seed() -> int:
@@ -90,14 +121,18 @@ def derive(*numbers: int) -> int:
 
 def _seed(seed: int | None, names: Collection[str]) -> None:
     """Seeds these generators, with entropy from the operating system if `seed` is None."""
+    global _late_torch_seed
     if "python" in names:
         random.seed(seed)
     if "numpy" in names:
         np.random.set_state(np.random.RandomState(seed).get_state())
-    if "torch" in names and (torch := sys.modules.get("torch")) is not None:
-        if seed is None:
-            torch.seed()
-            return
+    if "torch" not in names:
+        return
+    if (torch := sys.modules.get("torch")) is None:
+        _late_torch_seed = secrets.randbits(63) if seed is None else seed
+    elif seed is None:
+        torch.seed()
+    else:
         if not is_torch_seeded():
             _default_torch_seeds.add(seed)
         torch.manual_seed(seed)
@@ -183,11 +218,21 @@ def without_gpus(state: dict[str, Any]) -> dict[str, Any]:
 
 def capture_all() -> dict[str, Any]:
     """Returns the state of all generators, which must not leave this process."""
+    return capture_host() | capture_gpus()
+
+
+def capture_host() -> dict[str, Any]:
+    """Like `capture_all`, but without the GPUs, which a forked process cannot use."""
     version, words, gaussian = random.getstate()
     state = {"python": (version, np.array(words, np.uint32), gaussian), "numpy": np.random.get_state()}
     if (torch := sys.modules.get("torch")) is not None:
         state["torch"] = torch.get_rng_state()
-    return state | capture_gpus()
+    return state
+
+
+def changed(before: dict[str, Any], after: dict[str, Any]) -> set[str]:
+    """Returns the generators that differ between two captured states."""
+    return {name for name in before.keys() & after if _tree.dumps(before[name]) != _tree.dumps(after[name])}
 
 
 def restore_all(state: dict[str, Any]) -> None:
@@ -246,7 +291,7 @@ def preserved() -> Iterator[None]:
 def unpredictable() -> Iterator[None]:
     """Within the block, all generators are seeded by the operating system."""
     with preserved():
-        _seed(None, _GENERATORS - _secret)
+        _seed(None, _GENERATORS)
         yield
 
 

@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from .._errors import refused, warn
-from .._runtime import _exit
+from .._runtime import _agreement, _exit
 from .._runtime._connection import Connection
 from .._state import _random, _tree
 from .._state._layout import Flat
@@ -144,12 +144,11 @@ class Average(Strategy):
             drift.check(self.peers.gather(self._fingerprint, "comparing models"))
         self._fingerprint = None
         if len(headers) > 1 and first_gradients[0] and len(set(first_gradients)) == 1:
-            warn(
-                "all workers computed the same first gradient, so they seem to train on the same data",
-                hint="pass the loader to join(), or partition the data with windlass.shard()",
-            )
+            name, problem, hint = _agreement.identical_batches()
+            warn(name, problem, hint=hint)
         if any(has_loaded) and self._adopt_loaded_weights():
             warn(
+                "different-weights",
                 "the workers loaded different weights; rank 0's are used, but one gradient came from the "
                 "others",
                 hint="load the same weights on every worker, or load them between two epochs",

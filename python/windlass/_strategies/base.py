@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from .._errors import note, refused, warn
+from .._errors import if_script_joins, note, refused, warn
 from .._runtime import _agreement
 from .._runtime._connection import Connection
 from .._state import _model_file, _random, _tree
@@ -307,8 +307,12 @@ def shows_own_checkpoint(has_other_weights: bool, has_other_hardware: bool) -> b
     """Whether the initial weights of a restarted script show that it has loaded its own checkpoint."""
     if has_other_weights and has_other_hardware:
         warn(
+            "changed-initial-weights",
             "the script starts with other weights than before, presumably because it initializes them on "
             "another kind of device, and continues from the run's checkpoint",
-            hint="if it has loaded its own checkpoint, pass resume=False to join()",
+            hint=if_script_joins(
+                "if it has loaded its own checkpoint, pass resume=False to join()",
+                otherwise="to continue from the script's own checkpoint instead, start a new run",
+            ),
         )
     return has_other_weights and not has_other_hardware

@@ -8,7 +8,7 @@ from collections import Counter
 import numpy as np
 from numpy.typing import NDArray
 
-from .._errors import refused, warn
+from .._errors import if_script_joins, refused, warn
 from .._runtime._connection import Connection
 
 # A value is stamped with the training, the run's step, and the number of earlier values since that step.
@@ -33,9 +33,12 @@ class Board:
         """Returns the weighted mean of the workers' values. `now` is the training and the step."""
         if self._isolates:
             warn(
+                "local-mean",
                 "under `--dp-clip`, a mean over the workers is each worker's own value, because one client's "
                 "data must not affect the updates of others",
-                hint="pass validate= to join() to pool metrics",
+                hint=if_script_joins(
+                    "pass validate= to join() to pool metrics", otherwise="only validation metrics are pooled"
+                ),
             )
             return value
         if now != self._time:
@@ -56,6 +59,7 @@ class Board:
             if time.monotonic() > deadline:
                 self._waits = False
                 warn(
+                    "mean-timeout",
                     f"windlass.mean() waited {_WAIT_SECONDS} s for other workers, and from now on uses their "
                     "latest values",
                     hint="make the same calls on every worker, right after a synchronization",

@@ -43,6 +43,7 @@ def load(connection: Connection, starting_digest: str, resume: bool) -> None:
     elif saved["position"] is None or any(starts_over for starts_over, *_ in found.values()):
         if saved["position"] is None:
             warn(
+                "starts-over",
                 "the checkpoint does not say where in the script it was taken, so training starts again from "
                 "its first step",
                 hint="to continue from the checkpoint, loop over windlass.epochs() or windlass.steps()",
@@ -115,7 +116,7 @@ class Checkpoints:
         if any(shapes.get(name) != array.shape for name, array in tensors.items()):
             self._connection.start_over(
                 "the script trains another model than before the restart",
-                hint="to continue from the checkpoint, add layers and pruning masks before join()",
+                hint="to continue from the checkpoint, add layers and pruning masks before training begins",
             )
         self._replica.write(tensors)
 
@@ -195,6 +196,7 @@ class Checkpoints:
         except TypeError as error:
             state["position"] = None
             warn(
+                "unsaved-state",
                 f"the optimizer's state cannot be saved ({error}), so a restart repeats the whole training",
                 hint="keep only tensors, numbers and containers in the state_dict() of optimizers and "
                 "schedulers",

@@ -1,9 +1,13 @@
 """Chooses the strategy for a script's model and the launcher's flags."""
 
-from .._errors import refused
+from .._errors import if_script_joins, refused
 from .._runtime._launcher import Launcher
 
-USE_UPDATES = 'pass share="updates" to join(), which runs the optimizer on each worker'
+
+def use_updates() -> str:
+    """Returns the hint for a script whose optimizer cannot run on the servers."""
+    remedy = if_script_joins('pass share="updates" to join()', otherwise="add `--sync-every 1`")
+    return f"{remedy}, which runs the optimizer on each worker"
 
 
 def choose(

@@ -7,7 +7,7 @@ import numpy as np
 from .._errors import refused
 from .._state._layout import Flat, flatten
 from .._state._replica import Loss
-from .choice import USE_UPDATES
+from .choice import use_updates
 from .pushing import Pushing
 
 
@@ -29,7 +29,7 @@ class Gradients(Pushing):
 
     def check_unedited(self) -> None:
         """Raises `Refused` if the script has changed a parameter, which the next pull would undo."""
-        self._check_frozen(USE_UPDATES)
+        self._check_frozen(use_updates())
         if self.replica.is_on_host:
             expected = self.variables.views(self.base, without=self.variables.statistics)
             edited = [n for n, a in self.replica.read(expected).items() if not np.array_equal(a, expected[n])]
@@ -38,7 +38,7 @@ class Gradients(Pushing):
         if edited:
             raise refused(
                 f"the script changed {edited[0]} between two steps, but the servers run the optimizer",
-                hint=USE_UPDATES,
+                hint=use_updates(),
             )
 
     def statistics_deltas(self) -> dict[str, Flat]:

@@ -1,6 +1,6 @@
 """The strategies under `--dp-clip`, where only clipped updates with noise may change the run's model."""
 
-from .._errors import refused, warn
+from .._errors import if_script_joins, refused, warn
 from .._state import _model_file
 from .._state._layout import Flat
 from .._state._replica import Kind
@@ -24,7 +24,10 @@ class _FixedTensors(Updates):
         if changed := self._fixed.items() - self.replica.checksums(self._fixed).items():
             raise refused(
                 f"{min(changed)[0]} has changed, but `--dp-clip` keeps buffers and frozen parameters fixed",
-                hint="set or unfreeze it before join(), or keep it on the worker with local=",
+                hint=if_script_joins(
+                    "set or unfreeze it before join(), or keep it on the worker with local=",
+                    otherwise="set or unfreeze it before training begins",
+                ),
             )
 
 
@@ -43,11 +46,12 @@ class PrivateWorker(_FixedTensors):
         if not self.progress.steps:
             raise refused(
                 "`--dp-clip` does not let a worker replace the run's weights",
-                hint="load or initialize them before join()",
+                hint="load or initialize them before training begins",
             )
         warn(
+            "private-weights",
             "under `--dp-clip`, weights that the script loads count as a part of its next clipped update",
-            hint="load pretrained weights before join()",
+            hint="load pretrained weights before training begins",
         )
 
     def _notice_replaced_weights(self) -> None:
@@ -56,6 +60,7 @@ class PrivateWorker(_FixedTensors):
     def _finish(self) -> None:
         if self.has_loaded_weights or not self.is_over and super()._final_edits():
             warn(
+                "private-weights",
                 "under `--dp-clip`, the final model omits what the script has loaded or edited after its "
                 "last update",
                 hint="make such changes after finish(), and save that model yourself",
@@ -77,6 +82,7 @@ class PrivateWorker(_FixedTensors):
         _model_file.save(self.launcher.directory / STATE_DICT_FILE, self.replica, without=own)
         if own:
             warn(
+                "private-weights",
                 f"under `--dp-clip`, the final model omits the tensors of single workers, such as {min(own)}",
                 hint="load it with strict=False",
             )

@@ -191,6 +191,7 @@ class Pushing(Strategy):
         self.progress.is_resized = position is not None and own is None
         if position and own and own.training == position.training and own.steps < position.steps:
             warn(
+                "skipped-steps",
                 f"the other workers took {position.steps - own.steps} steps while worker {launcher.rank} was "
                 "gone, so it skips its data for those",
                 hint="with `--membership fixed`, they wait for it",
@@ -227,6 +228,7 @@ class Pushing(Strategy):
                 self.replica.load_shared_state(snapshot["shared"], missed)
                 if missed and self.connection.share == "updates":
                     warn(
+                        "outdated-optimizer",
                         f"worker {self.launcher.rank} continues with optimizer state and state= objects that "
                         f"miss its last {missed} steps",
                         hint="this is expected after a restart, because they are saved less often than "
@@ -261,6 +263,7 @@ class Pushing(Strategy):
         if not has_objects and self.replica.can_rewind(snapshot["shared"], replays_epochs=not position.loops):
             return position, True
         warn(
+            "skipped-steps",
             f"the script's state is {later.steps - position.steps} steps newer than the checkpoint on worker "
             f"{self.launcher.rank}, so these steps are not repeated",
             hint="a shorter `--checkpoint-every` loses less",
@@ -296,6 +299,7 @@ class Pushing(Strategy):
         self._is_catching_up = False
         if self._has_no_more_steps and self._stopped_at is None and self.client.is_idle():
             warn(
+                "ignored-steps",
                 "this training had already finished before the restart, so the script's steps are undone",
                 hint="to skip them, loop over windlass.epochs() or windlass.steps()",
             )
@@ -309,6 +313,7 @@ class Pushing(Strategy):
             link = self.launcher
             if self.progress.steps and link.rank == 0 and link.size > 1 and not link.is_lockstep:
                 warn(
+                    "overwritten-updates",
                     "the weights that worker 0 has loaded overwrite whatever faster workers have pushed "
                     "since they loaded theirs",
                     hint="to avoid that, finish the training before you load them, and then join again",
@@ -375,7 +380,7 @@ class Pushing(Strategy):
         kinds = self.replica.kinds() if self._frozen else {}
         for name in [name for name in kinds if name in self._frozen and kinds[name] is Kind.PARAMETER]:
             if name not in self.variables.places:
-                raise refused(f"{name} was frozen at join(), so the servers do not store it", hint=hint)
+                raise refused(f"{name} was frozen at the start, so the servers do not store it", hint=hint)
             self._frozen.remove(name)
 
     def _counted(self, examples: int) -> int:
@@ -414,6 +419,7 @@ class Pushing(Strategy):
         _exit.failure = None
         if step is not None and step < self.step and not self.launcher.is_site:
             warn(
+                "skipped-steps",
                 "the run has rolled back to a checkpoint, and the script does not repeat the steps that it "
                 "has taken or the weights that it has loaded since",
                 hint="a shorter `--checkpoint-every` loses less",
@@ -424,6 +430,7 @@ class Pushing(Strategy):
     def _stop_if_asked(self) -> None:
         if self._has_no_more_steps and self.client.is_federation() and not self.client.is_idle():
             warn(
+                "ignored-steps",
                 "too few sites are still training for a quorum, so the remaining steps of worker "
                 f"{self.launcher.rank} have no effect",
                 hint="this is expected for a site that joined late, or that has more epochs than the others",
@@ -483,6 +490,7 @@ class Pushing(Strategy):
             self._local.save_snapshot(state, position, is_pending)
         except TypeError as error:
             warn(
+                "unsaved-state",
                 f"the optimizer's state cannot be saved ({error}), so a restarted worker begins with a "
                 "new one",
                 hint="keep only tensors, numbers and containers in the state_dict() of optimizers and "
@@ -518,6 +526,7 @@ class Pushing(Strategy):
         )
         if name := next((name for name, array in variances.items() if (array < 0).any()), None):
             warn(
+                "negative-variance",
                 f"{name} is negative in the final model, so evaluating that gives NaN",
                 hint="running statistics overshoot if workers see them late; use less compression",
             )
@@ -557,6 +566,7 @@ class Pushing(Strategy):
         elif stands_in:
             self._save_model()
             warn(
+                "lost-rank-0",
                 f"worker 0 is gone, so worker {self.launcher.rank} completes the final model, and what the "
                 "script does only on rank 0, such as saving, does not happen",
                 hint="load model.safetensors from the run directory",

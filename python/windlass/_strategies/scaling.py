@@ -49,6 +49,7 @@ class SiteScaling:
         for name, array in pulled.items():
             if not np.array_equal(self._own.pop(name), array):
                 warn(
+                    "borrowed-statistics",
                     f"under `--dp-clip`, this site uses the {name} of the study's initial model, not its own",
                     hint="run `windlass describe` with realistic public statistics",
                 )
@@ -58,9 +59,10 @@ class SiteScaling:
         for name in [name for name, own in self._own.items() if not self._launcher.setup.is_pooled(own)]:
             if not np.array_equal(self._own.pop(name), pulled[name]):
                 warn(
+                    "too-few-rows",
                     f"this site has fewer rows than `--min-rows`, so it does not send its {name}, and counts "
                     "in the average with that of the study's initial model",
-                    hint="for exact statistics, compute them with windlass.mean() before join()",
+                    hint="for exact statistics, compute them with windlass.mean() before training begins",
                 )
 
     def _keep_own(self, differing: Named) -> None:
@@ -69,6 +71,7 @@ class SiteScaling:
         problem = f"this site has other values for {next(iter(differing))} than the study's initial model"
         if self._is_compressed:
             warn(
+                "borrowed-statistics",
                 f"{problem}, and uses those of the organizer's sample, because a codec would round them",
                 hint="run `windlass describe` with realistic statistics, or do not compress",
             )

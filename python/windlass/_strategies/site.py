@@ -80,6 +80,7 @@ class Site(Updates):
         super().before_step()
         if self.is_over and not self._validates_only:
             warn(
+                "ignored-steps",
                 "the study has ended, so the script's remaining steps have no effect",
                 hint="this is expected if the site joined late, or has more epochs than there are rounds",
             )
@@ -118,8 +119,9 @@ class Site(Updates):
         # Otherwise they are part of this site's next update.
         if self.step and not self.progress.steps:
             warn(
+                "ignored-weights",
                 "the script loaded weights after it joined, but it continues from the study's current model",
-                hint="load pretrained weights before join(), so that `windlass describe` saves them",
+                hint="load pretrained weights before training begins, so that `windlass describe` saves them",
             )
             self._return_to_pulled()
 
@@ -131,11 +133,13 @@ class Site(Updates):
     def _after_pull(self) -> None:
         if self.client.take_rejection():
             warn(
+                "rejected-update",
                 "the server rejected this site's update, because it was far larger than those of the others",
                 hint="check the learning rate and the scale of the data",
             )
         if self.client.take_lateness():
             warn(
+                "late-update",
                 "an update of this site arrived after its round had closed, so it does not count",
                 hint="if this recurs, ask the organizer for a longer `--round-deadline`",
             )
@@ -188,6 +192,7 @@ class Site(Updates):
     def _finish(self) -> None:
         if self.has_loaded_weights:
             warn(
+                "ignored-weights",
                 "the script loaded weights after its last step, but a site ends with the study's final model",
                 hint="the organizer has the model with the best validation result, as best.safetensors",
             )
@@ -196,6 +201,7 @@ class Site(Updates):
             if not self.is_over:
                 self._check_not_complete()
                 warn(
+                    "out-of-epochs",
                     "this site ran out of epochs before the last round, and waits for the final model",
                     hint="to train again while the study continues, press Ctrl-C, and repeat the command "
                     "with more epochs",

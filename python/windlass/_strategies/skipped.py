@@ -17,6 +17,7 @@ class Skipped(Strategy):
         history, training = self.connection.history, self.progress.training
         if self.is_over:
             warn(
+                "skipped-training",
                 "the run has reached its target, so the script's later trainings are skipped",
                 hint="remove `--target` to run all of them",
             )
@@ -32,6 +33,7 @@ class Skipped(Strategy):
     def _load_result(self) -> None:
         if not self._record["tensors"]:
             warn(
+                "skipped-training",
                 f"the result of training {self.progress.training + 1} was too large to keep, so the "
                 "restarted "
                 "script sees untrained weights until it reaches the training that was interrupted",

@@ -25,7 +25,8 @@ class SpikeCheck:
         self._largest = max(self._largest, norm)
         if self._following == _FOLLOWING:
             warn(
+                "update-spike",
                 f"one update was over {_RATIO} times as large as the others; if the script replaced its "
                 "parameters there, the servers have applied that as an update, once for each worker",
-                hint="load parameters before join(), or finish the training and join again",
+                hint="load parameters before training begins, or between two trainings",
             )

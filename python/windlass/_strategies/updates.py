@@ -8,7 +8,7 @@ from collections.abc import Collection
 
 import numpy as np
 
-from .._errors import note, refused, warn
+from .._errors import if_script_joins, note, refused, warn
 from .._runtime._connection import Connection
 from .._runtime._federation import run_validation
 from .._state import _model_file
@@ -25,7 +25,7 @@ from .spikes import SpikeCheck
 _LOCAL_WEIGHT = np.float32(0.5)
 # A recovery loses what the workers have announced, so a wait for their first pulls must end.
 _START_SECONDS = 30
-_UNFREEZE_HINT = "unfreeze it before join(), or use `--mode sync`"
+_UNFREEZE_HINT = "unfreeze it before training begins, or use `--mode sync`"
 
 
 class Updates(Pushing):
@@ -161,8 +161,8 @@ class Updates(Pushing):
             raise refused(
                 f"`--mode {self.launcher.mode}` pushes after each epoch, but the length of an epoch is "
                 "unknown",
-                hint="pass the loader to join(), partition the data with windlass.shard(), or set "
-                "`--sync-every`",
+                hint=if_script_joins("pass the loader to join(), ", otherwise="")
+                + "partition the data with windlass.shard(), or set `--sync-every`",
             )
 
     def _is_due(self) -> bool:
@@ -256,6 +256,7 @@ class Updates(Pushing):
             self.client.report_validation(examples, metrics, is_final)
         elif examples:
             warn(
+                "too-few-rows",
                 "this site sends no validation metrics, because they cover fewer examples than "
                 f"`--min-rows {self.launcher.rows_min}`",
                 hint="validate on more examples, or lower the flag",
@@ -331,6 +332,7 @@ class Updates(Pushing):
         if is_pending and self.replica.differs_from_sample():
             self.weights_loaded()
             warn(
+                "overwritten-updates",
                 "the script has replaced its parameters after its last step, so those of rank 0 count, "
                 "without the other workers' last steps",
                 hint="make the number of steps a multiple of `--sync-every`",

@@ -40,6 +40,7 @@ class CustomAggregation:
         values = None if arrays is None else self.model.pack(arrays, owner)
         if values is not None and not cohort:
             warn(
+                "incomplete-round",
                 f"{owner} is ignored, because the round has closed without enough updates",
                 hint="return None for the arrays if no client has succeeded",
             )

@@ -47,6 +47,7 @@ class StartCall:
     def __post_init__(self) -> None:
         if self.timeout != StartCall.timeout:
             warn(
+                "flower-setting",
                 "the strategy's `timeout` is ignored, so a round waits for all of its clients",
                 hint="pass `--round-deadline` instead",
             )
@@ -118,6 +119,7 @@ class App:
 def _report_failure(message: Message, error: Error) -> None:
     client, action = client_of(message.metadata.dst_node_id), message.metadata.message_type
     warn(
+        "failed-client",
         f"client {client} failed to {action}, and drops out of the round: {error.reason}",
         hint="if it raised an exception, the traceback is in its worker's output",
     )

@@ -82,6 +82,7 @@ class _Training:
             step = run.pull(values)
             if step:
                 warn(
+                    "lost-client-state",
                     f"worker {self._connection.rank} has restarted, so its clients have lost their "
                     "`context.state` and start again from their first round",
                     hint="use `--mode fedavg`, where client state survives a restart",

@@ -66,7 +66,7 @@ class StrategyRule:
             name for name in ("min_train_nodes", "min_available_nodes") if attributes.get(name, 0) > nodes
         ]
         for name in names:
-            warn(f"`{name}` of {self._name} has no effect", hint="use `--quorum`")
+            warn("flower-setting", f"`{name}` of {self._name} has no effect", hint="use `--quorum`")
         original = {name: attributes[name] for name in names}
         attributes.update(dict.fromkeys(names, nodes))
         yield
@@ -75,6 +75,7 @@ class StrategyRule:
     def _warn_if_ineffective(self, messages: list[Message], nodes: list[int], model: ArrayRecord) -> None:
         if {message.metadata.dst_node_id for message in messages} != set(nodes):
             warn(
+                "flower-setting",
                 f"{self._name} selects clients, which has no effect with `--aggregate`",
                 hint="use `--fraction` or `--sampler`, or run the app with `windlass flower`",
             )
@@ -87,6 +88,7 @@ class StrategyRule:
                     sent.add(name)
         if settings := ", ".join(sorted(sent - {"server-round"})):
             warn(
+                "flower-setting",
                 f"{self._name} sends {settings} to its clients, which has no effect with `--aggregate`",
                 hint="configure the clients in the script or with flags, or use `windlass flower`",
             )

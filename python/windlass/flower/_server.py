@@ -271,11 +271,13 @@ class _Rounds:
         self._journal.publish_instructions(round_, "evaluate", _instructions({}))
         if self._plan.waits_for_stragglers:
             warn(
+                "lost-client-state",
                 f"{self._journal.directory} lacks earlier rounds, so their metrics and client state are lost",
                 hint="copy that directory together with the checkpoints",
             )
         else:
             warn(
+                "incomplete-round",
                 "some rounds are not evaluated, because the next one closed before a worker had their model",
                 hint="raise `--round-deadline`, which includes the evaluation of the previous round",
             )
@@ -312,6 +314,7 @@ class _Rounds:
             instructions = _privacy.checked_instructions(instructions, planned_lr)
         if not self._journal.publish_instructions(round_, phase, instructions):
             warn(
+                "flower-replay",
                 "the strategy's messages differ from those that it sent in the same round before the "
                 "restart, so the rest of the run may differ from an uninterrupted one",
                 hint="only state that follows from round numbers and the clients' metrics can be restored",
@@ -366,11 +369,13 @@ class _Rounds:
         plan, successes = self._plan, sum("content" in reply for reply in replies.values())
         if round_ > 0 and plan.waits_for_stragglers and len(replies) < plan.asked:
             warn(
+                "incomplete-round",
                 f"round {round_} closed without {plan.asked - len(replies)} clients, whose worker was lost",
                 hint=f"with `--quorum {plan.asked}`, a round requires every client",
             )
         if 0 < successes < plan.quorum:
             warn(
+                "incomplete-round",
                 f"round {round_} did not change the model, because only {successes} clients trained",
                 hint=f"lower `--quorum`, which is {plan.quorum}",
             )

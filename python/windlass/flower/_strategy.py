@@ -66,6 +66,7 @@ def limit_minimum_nodes(strategy: Any, clients: int) -> None:
     for name in ("min_train_nodes", "min_evaluate_nodes", "min_available_nodes"):
         if (minimum := getattr(strategy, name, 0)) > clients:
             warn(
+                "flower-setting",
                 f"the strategy's `{name}` is lowered from {minimum} to the number of clients, {clients}",
                 hint=f"pass `--clients {minimum}` to simulate more clients",
             )

@@ -36,6 +36,7 @@ def run(app: App, connection: Launcher) -> None:
     def declaration() -> Any:
         if time.monotonic() - started > _DECLARATION_WARNING_SECONDS:
             warn(
+                "flower-waiting",
                 f"still waiting for the ServerApp to start its strategy, and to write to {journal.directory}",
                 hint="if the workers are on several nodes, they must share the run directory",
             )

@@ -7,6 +7,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from .. import _errors
 from .._errors import refused
 from .._runtime._launcher import launcher, launcher_if_training
 from ._callback import through_host
@@ -56,6 +57,7 @@ class join:  # noqa: N801, because it is used like a function
         local: str | Sequence[str] = (),
     ) -> None:
         global _latest
+        _errors.calls_join = True
         link = launcher()
         # These are the parameters while there is no training: without the launcher, and after `finish`.
         self._params = params if link is None else None

@@ -128,6 +128,7 @@ class TreeReplica(Replica):
     def load_own_state(self, state: str | None) -> None:
         if None not in (state, self.first_batch) and state != self.first_batch:
             warn(
+                "resumed-order",
                 "after the restart, the interrupted epoch has other batches than before, so some of its "
                 "examples are repeated and others are skipped",
                 hint="derive the order from the epoch number, as in jax.random.fold_in(key, epoch)",

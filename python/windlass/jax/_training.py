@@ -82,6 +82,7 @@ class Training:
             self._is_behind = False
         if self._has_other_keys and not self.strategy.progress.steps:
             warn(
+                "identical-draws",
                 "share.params has replaced each worker's own random keys with those of worker 0, so all "
                 "workers draw the same numbers from them",
                 hint="call jax.random.fold_in(key, windlass.rank()) after you have read share.params",
@@ -135,12 +136,14 @@ class Training:
         self._replica.write(current)
         if self._is_restarted:
             warn(
+                "discarded-step",
                 "the run's parameters have changed since a restarted worker saved its own, so its first "
                 "step is discarded",
                 hint="this is expected once after each restart",
             )
         elif self.exchange is None or not self.exchange.calls:
             warn(
+                "discarded-step",
                 "a worker took its first step from other parameters than the run's, so that step is "
                 "discarded",
                 hint="add `params = share.params` after join()",

@@ -21,11 +21,6 @@ exchange = Exchange()
 @contextlib.contextmanager
 def averaging(model: Any, optimizers: Sequence[Any]) -> Iterator[None]:
     """Within the block, `fit` averages all gradients that are passed to these optimizers."""
-    if not has_default_step(model):
-        note(
-            "gradients are averaged when they reach the optimizer, so any clipping that the custom "
-            "train_step does before that applies to each worker's own gradients"
-        )
     with contextlib.ExitStack() as stack:
         for optimizer in optimizers:
             stack.enter_context(replaced(optimizer, **_hook(optimizer)))

@@ -7,6 +7,7 @@ import keras
 
 from .._batches import Batch, StreamEpoch
 from .._runtime import _partition
+from .._runtime._agreement import BatchRecorder
 from .._runtime._launcher import world_size
 from .._state._progress import Cursor
 from .._strategies import Strategy
@@ -55,12 +56,17 @@ class FitEpoch(StreamEpoch):
     def __init__(self, strategy: Strategy, cursor: Cursor, source: Source, state: dict[str, Any]) -> None:
         super().__init__(strategy, cursor, source.epoch, _count_examples)
         self._state = state
+        is_first = cursor.epoch == 0 and not strategy.launcher.is_private
+        self._recorder = BatchRecorder(f"fit {strategy.progress.training}") if is_first else None
 
     def next(self) -> Batch | None:
         if self._state["stops"]:
             self._gather_sizes(_STOP)
             return None
-        return super().next()
+        batch = super().next()
+        if batch is not None and self._recorder is not None:
+            self._recorder.add(batch.data)
+        return batch
 
     def _gather_sizes(self, examples: int) -> list[int]:
         sizes = super()._gather_sizes(examples)

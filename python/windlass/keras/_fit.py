@@ -57,6 +57,7 @@ def warn_about_unshared_fits() -> None:
         is_shared = any(isinstance(callback, _First) for callback in callbacks.callbacks)
         if not is_shared and world_size() > 1:
             warn(
+                "unshared-fit",
                 "fit() was called without windlass.keras.Share, so each worker trains alone on its own data",
                 hint="add windlass.keras.Share() to every fit() that the workers run together",
             )
@@ -153,6 +154,7 @@ class _Fit:
         is_first_start = earlier is None and not strategy.connection.is_skipping
         if is_first_start and link.rank and link.init_from is None and adapted != replica.normalization():
             warn(
+                "different-preprocessing",
                 "the workers have adapted a Normalization layer to different data, so all use the "
                 "statistics of worker 0",
                 hint="call adapt() on the whole dataset, before windlass.shard()",
@@ -161,6 +163,7 @@ class _Fit:
             check_loss(model)
         if fit["validation_split"] and link.size > 1 and _partition.training_shard()[0]:
             warn(
+                "validation-split",
                 "validation_split holds out the end of each worker's partition, so the model trains on some "
                 "examples that a single process would hold out",
                 hint="split the data before windlass.shard(), and pass validation_data",
@@ -168,6 +171,7 @@ class _Fit:
         if is_first_start and (own := _preprocessing.vocabulary_hash()) is not None:
             if abs(_metrics.mean(strategy, own, 1, "vocabularies") - own) > 1e-3:
                 warn(
+                    "different-preprocessing",
                     "the workers have different vocabularies, so the same index means different tokens",
                     hint="call adapt() on the whole dataset, before windlass.shard()",
                 )
@@ -218,6 +222,7 @@ class _Fit:
             # The workers have other partitions now, so the completed batches cannot be told apart.
             cursor.offset, cursor.details = 0, None
             warn(
+                "resized-epoch",
                 "the number of workers has changed, so the interrupted epoch starts again",
                 hint="this is expected once, because the data is partitioned again",
             )

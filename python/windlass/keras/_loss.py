@@ -5,19 +5,22 @@ from typing import Any
 import keras
 import numpy as np
 
-from .._errors import warn
+from .._errors import diagnostic, warn
 
 
+@diagnostic()
 def check_loss(model: Any) -> None:
     """Inspects the loss that the model was compiled with."""
     if _is_normalized_per_batch(model):
         warn(
+            "loss-normalization",
             "the loss is not a mean over the examples, so each worker normalizes it by its own batch, "
             "and the gradient differs from that of the joined batch",
             hint='use reduction="sum_over_batch_size", and pass any mask as sample weights',
         )
     elif _relates_examples(model):
         warn(
+            "loss-normalization",
             "the loss of a batch is not the mean of the losses of its halves, as with an RMSE, so the "
             "gradient differs from that of the joined batch",
             hint="to match a single process, return one loss for each example",

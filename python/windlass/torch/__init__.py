@@ -7,12 +7,12 @@ from typing import Any, Literal
 
 import torch
 
+from .. import _errors
 from .._runtime import _island
 from .._runtime._launcher import is_alone, rank
 from .._session import session
-from .._state import _random
 from . import _observer, _trainers, _validation
-from ._data import _huggingface, _stream_random
+from ._data import _entropy, _huggingface, _processes
 from ._drivers._joined import Joined
 from ._drivers._request import Request
 from ._embedding import Embedding, EmbeddingBag, EmbeddingCollection, dense_state_dict
@@ -102,6 +102,7 @@ def join(
     """
     if is_alone():
         return loader
+    _errors.calls_join = True
     evaluating, validating = (
         None if f is None else functools.partial(f, model) for f in (evaluate, validate)
     )
@@ -200,11 +201,11 @@ def no_sync() -> Iterator[None]:
 
 
 if not is_alone():
-    _random.seed_unseeded_torch()
     _observer.install()
     _huggingface.install()
     _trainers.install()
-    _stream_random.install()
+    _entropy.install()
+    _processes.install()
 if torch.distributed.is_available():
     from . import _distributed
 

@@ -23,6 +23,7 @@ LoaderIterator = torch.utils.data.dataloader._BaseDataLoaderIter
 # Private functions that `_patches` replaces, each as its owner and its name. The first is new in 2.6.
 TOTAL_NORM = clip_grad, "_get_total_norm"
 NEXT_INDICES = LoaderIterator, "_next_index"
+START_PROCESSES = torch.utils.data.dataloader._MultiProcessingDataLoaderIter, "__init__"
 DDP_PRE_FORWARD = DistributedDataParallel, "_pre_forward"
 NEW_GROUP = getattr(torch.distributed, "distributed_c10d", None), "_new_process_group_helper"
 # torch.compile puts this before the name of every parameter.
@@ -35,6 +36,7 @@ def warn_if_untested() -> None:
     """Warns if the contract tests have not run on this version of PyTorch."""
     if not OLDEST_TESTED <= tuple(map(int, torch.__version__.split(".")[:2])) <= NEWEST_TESTED:
         warn(
+            "untested-pytorch",
             f"Windlass has not been tested with PyTorch {torch.__version__}",
             hint="install a version from {}.{} to {}.{}".format(*OLDEST_TESTED, *NEWEST_TESTED),
         )
@@ -43,6 +45,11 @@ def warn_if_untested() -> None:
 def version_of(tensor: torch.Tensor) -> int:
     """Returns a number that every in-place operation on the tensor increases."""
     return 0 if tensor.is_inference() else tensor._version
+
+
+def is_plain(value: Any) -> bool:
+    """Whether this is an ordinary tensor. One that `torch.func` has wrapped cannot be read afterward."""
+    return type(value) is torch.Tensor and not torch._C._functorch.is_functorch_wrapped_tensor(value)
 
 
 def owns_memory(gradient: torch.Tensor) -> bool:
@@ -64,11 +71,6 @@ def may_have_gradient_hooks(parameter: torch.Tensor) -> bool:
     return bool(getattr(parameter, "_post_accumulate_grad_hooks", True))
 
 
-def has_hooks(parameter: torch.Tensor) -> bool:
-    """Whether any hook is known to see the parameter's gradient during a backward pass."""
-    return any(getattr(parameter, name, None) for name in ("_backward_hooks", "_post_accumulate_grad_hooks"))
-
-
 def backward_pass_id() -> int:
     """Identifies the backward pass in progress. Reentrant activation checkpointing nests them."""
     return torch._C._current_graph_task_id()
@@ -77,27 +79,6 @@ def backward_pass_id() -> int:
 def is_summed(node: Any) -> bool:
     """Whether an autograd node is a loss function with `reduction="sum"`, which it stores as 2."""
     return getattr(node, "_saved_reduction", None) == 2
-
-
-def summed_shape(node: Any) -> tuple[int, ...] | None:
-    """Returns the shape of the input, if an autograd node is a `sum()` of all elements."""
-    return getattr(node, "_saved_self_sym_sizes", None) if node.name() == "SumBackward0" else None
-
-
-def output_shape(node: Any, output: int = 0) -> tuple[int, ...]:
-    """Returns the shape of a tensor that an autograd node's operation produced, or () if it is unknown."""
-    try:
-        return tuple(node._input_metadata[output].shape)
-    except (AttributeError, IndexError, RuntimeError):
-        return ()
-
-
-def dimensions_of(node: Any, ndim: int) -> list[int]:
-    """Returns the dimensions along which an autograd node's operation worked."""
-    saved = getattr(node, "_saved_dim", None)
-    dimensions = [saved] if isinstance(saved, int) else saved or range(ndim)
-    # Negative ones are stored as unsigned integers.
-    return [(dimension + ndim) % 2**64 % ndim for dimension in dimensions]
 
 
 def averaged_elements(node: Any) -> int | None:

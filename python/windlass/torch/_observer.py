@@ -8,8 +8,7 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
 from .._session import Driver, session
-from . import _patches, _privacy, _registry
-from ._exchange import _schedules
+from . import _patches, _registry
 from ._exchange._events import TrainingEvents
 from ._steps import Closure, observe_optimizers
 
@@ -55,7 +54,7 @@ def driver() -> TorchDriver:
 
 def install() -> None:
     """Starts observing."""
-    _registry.install(_privacy.on_creation)
+    _registry.install()
     _patches.BACKWARD.install(_backward)
     _patches.LOAD_STATE_DICT.install(_load_state_dict)
     _patches.LOADER_LENGTH.install(_loader_length)
@@ -78,7 +77,5 @@ def _load_state_dict(load: Callable[..., Any], module: nn.Module, *args: Any, **
 
 
 def _loader_length(whole_length: Callable[..., int], loader: DataLoader[Any]) -> int:
-    if (length := driver().partitioned_length(loader)) is None:
-        length = whole_length(loader)
-        _schedules.record_length(loader, length)
-    return length
+    length = driver().partitioned_length(loader)
+    return whole_length(loader) if length is None else length

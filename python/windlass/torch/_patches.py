@@ -2,7 +2,6 @@
 
 import contextlib
 import functools
-import importlib.util
 import sys
 from collections.abc import Callable, Iterator
 from types import ModuleType
@@ -76,10 +75,13 @@ CREATION = [Patch(kind, "__new__") for kind in (Optimizer, LRScheduler, torch.am
 # PyTorch has no hook for the end of a backward pass, and hooks on a module would be saved with it.
 BACKWARD = Patch(torch.autograd, "backward", torch.compiler.disable)
 LOAD_STATE_DICT = Patch(nn.Module, "load_state_dict")
+# A global forward hook sees no keyword arguments, and makes torch.compile warn.
+MODULE_CALL = Patch(nn.Module, "__call__")
 LOADER_LENGTH = Patch(DataLoader, "__len__")
 LOADER_ITER = Patch(DataLoader, "__iter__")
 LOADER_NEXT = Patch(_compat.LoaderIterator, "__next__")
 LOADER_NEXT_INDICES = Patch(*_compat.NEXT_INDICES)
+LOADER_PROCESSES = Patch(*_compat.START_PROCESSES)
 SCALER_STEP = Patch(torch.amp.GradScaler, "step")
 # Scripts often import clip_grad_norm_ by name, so the function that it calls is replaced.
 TOTAL_NORM = [Patch(*_compat.TOTAL_NORM), Patch(nn.utils, "get_total_norm")]
@@ -91,30 +93,6 @@ DDP_INIT = Patch(DistributedDataParallel, "__init__")
 DDP_FORWARD = Patch(*_compat.DDP_PRE_FORWARD, torch.compiler.disable)
 DDP_COMM_HOOK = Patch(DistributedDataParallel, "register_comm_hook")
 JOIN_NOTICE = Patch(Join, "notify_join_context", staticmethod)
-
-
-def after_import(name: str, callback: Callable[[ModuleType], None]) -> None:
-    """Calls back with a module of an optional library, as soon as the script has imported it."""
-    if name in sys.modules:
-        return callback(sys.modules[name])
-
-    class Finder:
-        def find_spec(self, requested: str, *_: Any) -> Any:
-            if requested != name:
-                return None
-            sys.meta_path.remove(self)
-            spec: Any = importlib.util.find_spec(name)
-            if spec is not None:
-                execute = spec.loader.exec_module
-
-                def execute_and_call_back(module: ModuleType) -> None:
-                    execute(module)
-                    callback(module)
-
-                spec.loader.exec_module = execute_and_call_back
-            return spec
-
-    sys.meta_path.insert(0, Finder())
 
 
 @contextlib.contextmanager

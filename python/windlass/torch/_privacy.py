@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
 from .._errors import refused, warn
-from .._runtime import _island
+from .._runtime import _island, _opacus
 from .._runtime._launcher import Launcher
 from .._state import _random
 from .._state._files import write_atomically
@@ -43,12 +43,6 @@ def wrappers_of(optimizers: Iterable[Optimizer]) -> list[Any]:
     ids = {id(optimizer) for optimizer in optimizers}
     wrappers = filter(is_private, _registry.live(Optimizer))
     return [w for w in wrappers if id(w) in ids or id(vars(w).get("original_optimizer")) in ids]
-
-
-def on_creation(value: Any) -> None:
-    """Makes PyTorch's numbers unpredictable before a new `DPOptimizer` or its loader draws any."""
-    if is_private(value) and not _random.is_torch_seeded():
-        _random.make_secret(["torch"])
 
 
 class Privacy:
@@ -93,7 +87,7 @@ class Privacy:
                 if is_restarted:
                     generator.seed()
                 elif generator.initial_seed() < 1 << 32 or generator.initial_seed() == _DEFAULT_SEED:
-                    _warn_about_seed()
+                    _opacus.warn_about_seed()
 
     def set_partition(self, own: int, whole: int, steps: int) -> None:
         """Called if this worker samples from `own` of the `whole` examples, `steps` times per epoch."""
@@ -114,7 +108,7 @@ class Privacy:
     def after_step(self, optimizers: Iterable[Optimizer]) -> int:
         """Saves the accountants before the step can be sent. Returns the examples to report for it."""
         if _random.is_torch_seeded() and not any(wrapper.secure_mode for wrapper in self._wrappers):
-            _warn_about_seed()
+            _opacus.warn_about_seed()
         for schedule in self._schedules:
             schedule.on_step()
         self.restore_accountants(stepped := wrappers_of(optimizers))
@@ -144,6 +138,7 @@ def _accountant_of(wrapper: Any) -> Any:
         if is_instance(cell.cell_contents, "opacus.accountants.accountant", "IAccountant"):
             return cell.cell_contents
     warn(
+        "opacus-accountant",
         "the DPOptimizer has no accountant of Opacus, so a restart forgets the privacy that has been spent",
         hint="create it with PrivacyEngine.make_private(), or attach the accountant's "
         "get_optimizer_hook_fn()",
@@ -153,10 +148,3 @@ def _accountant_of(wrapper: Any) -> Any:
 
 def _steps(history: History) -> int:
     return sum(steps for *_, steps in history)
-
-
-def _warn_about_seed() -> None:
-    warn(
-        "Opacus draws its noise or its batches with a fixed seed, so anyone who knows the seed can undo them",
-        hint="remove torch.manual_seed() and any seeded generator, or pass secure_mode=True to PrivacyEngine",
-    )

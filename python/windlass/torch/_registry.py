@@ -19,15 +19,14 @@ _objects = {kind: weakref.WeakValueDictionary[int, Any]() for kind in _KINDS}
 _numbers = itertools.count()
 
 
-def install(on_creation: Callable[[Any], None]) -> None:
-    """Records the objects that exist and all that are created from now on, and calls back with each."""
+def install() -> None:
+    """Records the objects that exist and all that are created from now on."""
 
     def create(allocate: Callable[[type], Any], cls: type, /, *_: Any, **__: Any) -> Any:
-        on_creation(value := _record(allocate(cls)))
-        return value
+        return _record(allocate(cls))
 
     for found in scan(_KINDS):
-        on_creation(_record(found))
+        _record(found)
     for patch in _patches.CREATION:
         patch.install(create)
 

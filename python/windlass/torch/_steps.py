@@ -149,6 +149,7 @@ def examples_in(batch: Any, batch_size: int | None = None) -> int:
     if is_in_object:
         return batch_size
     warn(
+        "batch-dimension",
         f"the first tensor of a batch has more rows than the batch size of {batch_size}, and Windlass counts "
         "and weights each row as an example",
         hint="if the rows are not examples, put a tensor with one row per example first",

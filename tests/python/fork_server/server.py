@@ -11,6 +11,7 @@ import contextlib
 import gc
 import importlib
 import marshal
+import multiprocessing.process
 import os
 import runpy
 import select
@@ -64,6 +65,8 @@ def adopt(streams, environment, directory, group):
     with contextlib.suppress(PermissionError):
         os.setpgid(0, group)
     os.chdir(directory)
+    # A spawned process looks for the script there.
+    multiprocessing.process.ORIGINAL_DIR = directory
     for number, stream in enumerate(streams):
         os.dup2(stream, number)
         os.close(stream)

@@ -9,7 +9,7 @@ import torch
 from torch.utils.data import DataLoader, Subset
 
 from ..._batches import Batch, Epoch
-from ..._errors import refused, warn
+from ..._errors import if_script_joins, refused, warn
 from ..._runtime._launcher import rank, world_size
 from ..._state._devices import as_array
 from ..._state._progress import Cursor
@@ -125,8 +125,8 @@ def _shared_steps(
     if len(set(strategy.gather_numbers(_identity(dataset), "starting an epoch"))) > 1:
         raise refused(
             "the workers have different datasets, so they cannot share one order",
-            hint="give random_split() a seeded generator; if each worker has its own data, pass "
-            "partition=False",
+            hint="give random_split() a seeded generator"
+            + if_script_joins("; if each worker has its own data, pass partition=False", otherwise=""),
         )
     if cursor.details is None:
         cursor.details = strategy.peers.broadcast(lambda: _details(batching.draw()), "starting an epoch")
@@ -151,9 +151,10 @@ def _padded_steps(
     if cursor.details is not None and cursor.details["workers"] != world_size():
         cursor.details, cursor.offset = None, 0
         warn(
+            "resized-epoch",
             "each worker has its own data and their number has changed, so the interrupted epoch starts "
             "again",
-            hint="to train only the remaining examples, let join() partition the loader",
+            hint="to train only the remaining examples, let Windlass partition the loader",
         )
     if cursor.details is None:
         cursor.details = _details(batching.own(division, cursor.epoch))

@@ -5,6 +5,7 @@ from collections.abc import Callable
 from types import ModuleType
 from typing import Any
 
+from ..._runtime._imports import after_import
 from ..._runtime._launcher import seed as run_seed
 from ..._runtime._launcher import world_size
 from ..._state._objects import is_instance
@@ -27,7 +28,7 @@ def install() -> None:
     def patch(module: ModuleType) -> None:
         _patches.Patch(module.IterableDataset, "shuffle").install(_shuffle)
 
-    _patches.after_import(_MODULE, patch)
+    after_import(_MODULE, patch)
 
 
 def _shuffle(

@@ -13,7 +13,7 @@ import torch
 from torch.utils.data import DistributedSampler
 
 from ..._batches import Epoch, StreamEpoch, deliver
-from ..._errors import note, refused, warn
+from ..._errors import if_script_joins, note, refused, warn
 from ..._runtime import _agreement
 from ..._runtime._launcher import rank, worker_info, world_size
 from ..._state._progress import Cursor
@@ -27,11 +27,6 @@ from . import _poisson
 from ._epochs import Fetcher, IndexEpoch
 from ._order import Batching, Division, division_of, has_indices, length_of, sampler_of, total_if_sharded
 from ._stream import Stream
-
-OWN_NUMBERS_NOTE = (
-    "each process reads this stream with its own random numbers, so a shuffle before a split needs a "
-    "generator such as random.Random(epoch)"
-)
 
 
 class PartitionedLoader:
@@ -53,8 +48,14 @@ class PartitionedLoader:
         if self._batching is None and self.division is Division.FIXED and worker_info().partition != "iid":
             raise refused(
                 f"`--partition {worker_info().partition}` needs a DataLoader over a map-style dataset",
-                hint="partition the data with windlass.shard(), and pass partition=False to join()",
+                hint=if_script_joins(
+                    "partition the data with windlass.shard(), and pass partition=False to join()",
+                    otherwise="use a map-style dataset, or remove the flag",
+                ),
             )
+        is_indexed = self.has_indices or self.is_poisson or isinstance(loader, (list, tuple))
+        is_compared = is_indexed and self._common is not None and world_size() > 1
+        self._summary = _agreement.describe_dataset(self._common) if is_compared else []
         # Whether the script may also use this loader for loops that do not train, and whether it has trained.
         self.is_guessed = self.has_trained = False
         # Whether iterating over the original loader leads to this one, under `python -m windlass`.
@@ -147,10 +148,6 @@ class PartitionedLoader:
         is_private = training.strategy.launcher.is_private or training.privacy is not None
         if not self._is_partitioning_off or is_private or world_size() == 1:
             return False
-        # An iterator cannot begin again.
-        if isinstance(self.original, Iterator):
-            note(OWN_NUMBERS_NOTE)
-            return False
         return not isinstance(self.original, (list, tuple)) and worker_info().partition != "own"
 
     def open_epoch(self, training: Training, cursor: Cursor) -> Epoch:
@@ -208,6 +205,8 @@ class PartitionedLoader:
     def on_first_training(self, training: Training, cursor: Cursor) -> None:
         """Called once the script is known to train on this loader."""
         self.has_trained = True
+        if self._common is not None:
+            training.input_check.stop()
         if training.strategy.launcher.has_client_privacy and self._moves_examples():
             raise refused(
                 "under `--dp-clip`, every example must stay with one client",
@@ -215,10 +214,9 @@ class PartitionedLoader:
             )
         if training.privacy is not None and not self.is_poisson:
             self.prepare_privacy(training.privacy)
-        is_indexed = self.has_indices or self.is_poisson or isinstance(self.original, (list, tuple))
-        if is_indexed and self._common is not None and world_size() > 1:
+        if self._summary:
             key = f"epoch {cursor.epoch} of training {training.strategy.progress.training}"
-            _agreement.record_dataset(key, self._common)
+            _agreement.record("datasets", key, self._summary)
 
     def read_rest(self, epoch: Epoch) -> Iterator[Any]:
         """Returns all batches except the first of this worker, for a loop that turns out not to train."""
@@ -266,6 +264,7 @@ class _Iterator:
         """Makes `enumerate(loader)` continue its count, on which gradient accumulation usually depends."""
         if self._training.averages and sys._getframe(2).f_globals.get("__name__") == "tqdm.std":
             warn(
+                "resumed-enumerate",
                 "tqdm hides the loader from enumerate(), whose count starts at 0 in the resumed epoch",
                 hint="if training depends on that count, write tqdm(enumerate(loader), total=len(loader))",
             )
@@ -303,6 +302,7 @@ def _train(loader: PartitionedLoader, training: Training, completed: list[int]) 
                     training.manual_update_check.run()
                 if delivered and not opened[0][1].has_trained:
                     warn(
+                        "loop-without-training",
                         "a loop over the loader did not train, and got only this worker's batches",
                         hint="to evaluate on all batches, put it inside torch.no_grad(); to train, call "
                         "backward() in it, or its examples are not counted",

@@ -16,7 +16,7 @@ from torch.utils.data import (
     Subset,
 )
 
-from ..._errors import note, refused, warn
+from ..._errors import if_script_joins, note, refused, warn
 from ..._runtime import _partition
 from ..._runtime._launcher import worker_info
 from ..._state import _random
@@ -131,7 +131,10 @@ class Order:
         except (TypeError, ValueError) as error:
             raise refused(
                 "the loader's sampler yields indices that are not integers",
-                hint="partition the data yourself, and pass partition=False and iter(loader) to join()",
+                hint=if_script_joins(
+                    "partition the data yourself, and pass partition=False and iter(loader) to join()",
+                    otherwise="index the dataset with integers, and look up the keys in its __getitem__",
+                ),
             ) from error
         return cls(indices, np.array([len(array) for array in arrays], np.int64))
 
@@ -203,6 +206,7 @@ class Batching:
         """Called when the script asks for the result of `count`."""
         if division is Division.FIXED and not self._covers_dataset and worker_info().clients > 1:
             warn(
+                "estimated-length",
                 "len(loader) is only an estimate, because each worker keeps just its own examples of those "
                 "that the sampler draws; a custom batch sampler also gives smaller batches",
                 hint="partition the dataset with windlass.shard(), and build the sampler from the result",

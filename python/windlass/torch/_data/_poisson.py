@@ -5,7 +5,7 @@ from typing import Any
 
 from torch.utils.data import Subset
 
-from ..._errors import refused
+from ..._errors import if_script_joins, refused
 from ..._runtime import _partition
 from ..._runtime._launcher import worker_info
 from .._privacy import splits_batches
@@ -24,7 +24,10 @@ def partition(loader: Any, labels: Any) -> Any:
         raise refused(
             "with `--workers-max`, two workers may get the same examples, whose steps Opacus then "
             "undercounts",
-            hint="remove the flag, or give each worker its own data and pass partition=False to join()",
+            hint=if_script_joins(
+                "remove the flag, or give each worker its own data and pass partition=False to join()",
+                otherwise="remove the flag",
+            ),
         )
     rows = _partition.rows(len(dataset), lambda: labels_of(dataset) if labels is None else labels)
     sampler = copy.copy(poisson_sampler_of(loader))

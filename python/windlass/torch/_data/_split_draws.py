@@ -1,139 +1,200 @@
-"""Separates the noise from the shuffles in a stream that the script splits among the workers itself.
+"""Keeps the draws of a stream apart, when the script splits that stream among the workers itself.
 
-The workers must agree on any order that precedes the split, but should not add the same noise. Each line of
-code that calls a global generator therefore gets a generator of its own, whose seed includes the rank unless
-the call may decide an order. A line that runs more often on one worker then has no effect on the others.
+The workers must agree on any order that precedes the split. After it, they see other examples, for which they
+may draw other amounts of noise. Each call site of a global generator therefore gets a generator of its own,
+with the same seed on all workers. A call that runs more often on one worker then has no effect on the others.
 """
 
-import contextlib
+import collections
 import functools
-import inspect
 import random
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection
 from types import FrameType
 from typing import Any
 
 import numpy as np
 import torch
 from torch.nn import functional
-from torch.utils.data import get_worker_info
 
 from ..._runtime._launcher import rank
 from ..._state import _own_generators, _random
-from .. import _patches
 
-SHUFFLES = {"shuffle", "sample", "permutation", "permuted", "randperm"}
-# These flip and crop images, but they also drive shuffle buffers and interleave files.
-CHOICES = {"random", "rand", "random_sample", "uniform", "randint", "randrange", "integers"}
-CHOICES |= {"choice", "choices", "multinomial"}
-NOISE = {"gauss", "normal", "normalvariate", "standard_normal", "multivariate_normal", "randn", "randn_like"}
-NOISE |= {"rand_like", "bernoulli", "binomial", "poisson", "laplace", "beta", "betavariate", "lognormal"}
-NOISE |= {"dropout"}
-_SEEDING = {"seed", "manual_seed", "setstate", "set_state", "set_rng_state"}
+Function = Callable[..., Any]
+
+_SEEDING = {"seed", "manual_seed"}
+_SAVING = {"getstate", "get_state", "get_rng_state"}
+_RESTORING = {"setstate", "set_state", "set_rng_state"}
+_STATE_FUNCTIONS = _SEEDING | _SAVING | _RESTORING
+_TORCH_DRAWS = {"rand", "randn", "randint", "randperm", "normal", "bernoulli", "multinomial", "poisson"}
+_TORCH_DRAWS |= {"binomial", "rand_like", "randn_like", "randint_like", "dropout"}
+# The transforms of these packages never decide an order, so each worker gets its own numbers for them.
 _AUGMENTATION_PACKAGES = {"torchvision", "torchaudio", "albumentations", "kornia"}
 
-_PATCHES = [
-    (library, _patches.Patch(module, name))
-    for library, module in [("python", random), ("numpy", np.random), ("torch", torch), ("torch", functional)]
-    for name in SHUFFLES | CHOICES | NOISE | _SEEDING
-    if callable(vars(module).get(name))
+# Each module whose functions are replaced, with its library and their names.
+_MODULES = [
+    (
+        vars(module),
+        library,
+        tuple(n for n in names if not n.startswith("_") and callable(vars(module).get(n))),
+    )
+    for library, modules, names in [
+        ("python", [random], dir(random.Random)),
+        ("numpy", [np.random], dir(np.random.RandomState)),
+        ("torch", [torch, torch.random, functional], _TORCH_DRAWS | _STATE_FUNCTIONS),
+    ]
+    for module in modules
 ]
-_thread, _lock = threading.local(), threading.Lock()
-_readers = 0
+# The generators of each thread that is reading a split stream, and the functions that have been replaced.
+_readers: dict[int, "SplitDraws"] = {}
+_originals: list[tuple[dict[str, Any], dict[str, Function]]] = []
+_lock = threading.Lock()
 
 
 class SplitDraws:
-    """The generators of one epoch. In a stream that `sorts`, even noise may decide an order."""
+    """The generators of one epoch, in one process."""
 
-    def __init__(self, key: object, sorts: bool) -> None:
-        self._key, self._sorts = (key, rank()), sorts
-        self._generators: dict[object, Any] = {}
-        # The libraries that the stream has seeded itself, and whose numbers it may therefore rely on.
-        self._seeded_by_stream: set[str] = set()
+    def __init__(self, key: int, seeded: Collection[str] = ()) -> None:
+        self._key = key
+        # For each call site, the function that draws in place of the original.
+        self._sites: dict[tuple[int, int, Function], Function] = {}
+        self._augmentations: list[tuple[int, int, Function]] = []
+        # The number of call sites so far, for each pair of a calling and a called function.
+        self._counts = collections.Counter[tuple[str, str, str]]()
+        self._is_first_batch = True
+        # A stream that seeds a global generator, or saves its state to repeat some draws, relies on it.
+        self._seeded = set(seeded)
+        self._saved: dict[str, Any] = {}
 
-    @contextlib.contextmanager
-    def in_use(self) -> Iterator[None]:
-        """Within the block, and in the processes that it forks, this thread draws from these generators."""
-        outer, _thread.draws = getattr(_thread, "draws", None), self
-        _count_readers(1)
-        try:
-            yield
-        finally:
-            _count_readers(-1)
-            _thread.draws = outer
+    @property
+    def has_drawn(self) -> bool:
+        """Whether any call site has a generator."""
+        return bool(self._counts)
 
-    def generator_for(self, library: str, name: str, caller: FrameType) -> Any:
-        """Returns the generator for a call, or None for the global one."""
-        module = caller.f_globals.get("__name__", "")
-        package = module.partition(".")[0]
-        if name in _SEEDING and package not in ("torch", "windlass"):
-            self._seeded_by_stream.add(library)
-        if name in _SEEDING or library in self._seeded_by_stream:
-            return None
-        place = (library, name, module, caller.f_lineno, name in SHUFFLES and _calling_line(caller))
-        if place not in self._generators:
-            is_own = (name in NOISE and not self._sorts) or package in _AUGMENTATION_PACKAGES
-            process = getattr(get_worker_info(), "id", None)
-            seed = _own_generators.digest(repr((self._key if is_own else self._key[0], place, process)))
-            self._generators[place] = _new_generator(library, seed)
-        return self._generators[place]
+    def end_first_batch(self) -> None:
+        """Lets augmentations differ. Earlier, they would have hidden that the workers read the same data."""
+        self._is_first_batch = False
+        while self._augmentations:
+            del self._sites[self._augmentations.pop()]
+
+    def function_for(self, library: str, name: str, original: Function, caller: FrameType) -> Function:
+        """Returns what to call in place of a function that draws."""
+        if library in self._seeded:
+            return original
+        site = id(caller.f_code), caller.f_lasti, original
+        if (function := self._sites.get(site)) is not None:
+            return function
+        if library in self._saved:
+            self._sites[site] = original
+        else:
+            is_own = str(caller.f_globals.get("__name__")).partition(".")[0] in _AUGMENTATION_PACKAGES
+            if is_own and self._is_first_batch:
+                is_own = False
+                self._augmentations.append(site)
+            # The seed does not depend on positions in the source, which any edit would change.
+            place = caller.f_code.co_qualname, library, name
+            self._counts[place] += 1
+            seed = _own_generators.digest(repr((self._key, place, self._counts[place], is_own and rank())))
+            self._sites[site] = _with_own_generator(library, name, original, seed)
+        return self._sites[site]
+
+    def on_state_function(self, library: str, name: str, state: Any) -> None:
+        """Called when the stream has seeded a global generator, or has saved or restored this state."""
+        if name in _SAVING:
+            if library not in self._seeded:
+                self._saved[library] = state
+        elif name in _SEEDING or state is not self._saved.get(library):
+            self._seeded.add(library)
+        elif library in self._seeded:
+            # The seed was a temporary one, as in `torch.random.fork_rng`.
+            self._seeded.remove(library)
+            del self._saved[library]
 
 
-class _TorchGenerators:
-    """Stands in for the global generator of each device. Not all of PyTorch's functions accept another."""
+def activate(draws: SplitDraws | None) -> SplitDraws | None:
+    """Makes this thread draw from these generators, or else from the global ones. Returns the previous ones.
 
-    def __init__(self, seed: int) -> None:
-        self._seed, self._cpu = seed, torch.Generator().manual_seed(seed).get_state()
+    The functions are replaced only while a stream is read, because torch.compile must find the real ones.
+    """
+    with _lock:
+        previous = _readers.pop(threading.get_ident(), None)
+        if draws is not None:
+            _readers[threading.get_ident()] = draws
+        if _readers and not _originals:
+            for scope, library, names in _MODULES:
+                originals, replacements = _replacements(library, names, tuple(map(scope.__getitem__, names)))
+                _originals.append((scope, originals))
+                scope.update(replacements)
+        while _originals and not _readers:
+            scope, originals = _originals.pop()
+            scope.update(originals)
+    return previous
+
+
+@functools.cache
+def _replacements(
+    library: str, names: tuple[str, ...], functions: tuple[Function, ...]
+) -> tuple[dict[str, Function], dict[str, Function]]:
+    originals = dict(zip(names, functions, strict=True))
+    return originals, {name: _replacement(library, name, original) for name, original in originals.items()}
+
+
+def _replacement(library: str, name: str, original: Function) -> Function:
+    def draw(*args: Any, **kwargs: Any) -> Any:
+        if (draws := _readers.get(threading.get_ident())) is None:
+            return original(*args, **kwargs)
+        return draws.function_for(library, name, original, sys._getframe(1))(*args, **kwargs)
+
+    def use_state(*args: Any, **kwargs: Any) -> Any:
+        result = original(*args, **kwargs)
+        if (draws := _readers.get(threading.get_ident())) is not None:
+            given = next(iter([*args, *kwargs.values()]), None)
+            draws.on_state_function(library, name, result if name in _SAVING else given)
+        return result
+
+    return functools.wraps(original)(use_state if name in _STATE_FUNCTIONS else draw)
+
+
+def _with_own_generator(library: str, name: str, original: Function, seed: int) -> Function:
+    if library == "torch":
+        return _TorchDraw(original, seed % (1 << 63))
+    generator = random.Random(seed) if library == "python" else np.random.RandomState(np.random.MT19937(seed))
+    method: Function = getattr(generator, name)
+    return method
+
+
+class _TorchDraw:
+    """A function of PyTorch, with a stand-in for the global generator of each device."""
+
+    def __init__(self, function: Function, seed: int) -> None:
+        self._function, self._seed, self._cpu = function, seed, torch.Generator("cpu").manual_seed(seed)
         self._gpus: dict[str, Any] = {}
+        self._takes_generator = True
 
-    def call(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        if kwargs.get("generator") is not None:
+            return self._function(*args, **kwargs)
+        if self._takes_generator:
+            try:
+                return self._function(*args, **kwargs | {"generator": self._cpu})
+            except (TypeError, RuntimeError):
+                # The function has no such argument, or it draws on a GPU. Any other error recurs below.
+                self._takes_generator = False
+        return self._call_with_swapped_states(*args, **kwargs)
+
+    def _call_with_swapped_states(self, /, *args: Any, **kwargs: Any) -> Any:
         cpu, gpus = torch.default_generator.get_state(), _random.capture_gpus()
-        torch.default_generator.set_state(self._cpu)
+        torch.default_generator.set_state(self._cpu.get_state())
         if self._gpus:
             _random.restore_gpus(self._gpus)
         elif gpus:
             _random.seed_gpus(self._seed)
         try:
-            return function(*args, **kwargs)
+            return self._function(*args, **kwargs)
         finally:
-            self._cpu = torch.default_generator.get_state()
+            self._cpu.set_state(torch.default_generator.get_state())
             torch.default_generator.set_state(cpu)
             if gpus:
                 self._gpus = _random.capture_gpus()
                 _random.restore_gpus(gpus)
-
-
-def _calling_line(frame: FrameType) -> int | None:
-    """Tells the uses of a helper apart, which may shuffle files before the split and tokens after it."""
-    is_iterator = frame.f_code.co_flags & inspect.CO_GENERATOR or frame.f_code.co_name.startswith("__")
-    return None if is_iterator or frame.f_back is None else frame.f_back.f_lineno
-
-
-def _new_generator(library: str, seed: int) -> Any:
-    if library == "torch":
-        return _TorchGenerators(seed % (1 << 63))
-    return random.Random(seed) if library == "python" else np.random.RandomState(np.random.MT19937(seed))
-
-
-def _count_readers(change: int) -> None:
-    """Keeps the patches only while a stream is read, because torch.compile must find the real functions."""
-    global _readers
-    with _lock:
-        was_patched, _readers = _readers > 0, _readers + change
-        for library, patch in _PATCHES:
-            if not was_patched:
-                patch.install(functools.partial(_draw, library, patch.name))
-            elif not _readers:
-                patch.undo()
-
-
-def _draw(library: str, name: str, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    draws = getattr(_thread, "draws", None)
-    generator = draws and draws.generator_for(library, name, sys._getframe(2))
-    if generator is None:
-        return original(*args, **kwargs)
-    if library != "torch":
-        return getattr(generator, name, original)(*args, **kwargs)
-    return generator.call(original, *args, **kwargs)

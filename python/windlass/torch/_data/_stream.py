@@ -13,40 +13,27 @@ import json
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from ..._errors import note, warn
+from ..._errors import diagnostic, if_script_joins, warn
 from ..._runtime import _agreement, _fingerprint
 from ..._runtime._fingerprint import Fingerprint
 from ..._runtime._launcher import rank, world_size
-from ..._state import _random
 from ..._state._files import write_atomically
 from ..._strategies import Average, Strategy
 from ..._strategies.board import Board
 from ..._windlass import RolledBack, RunEnded
 from .. import _compat
-from ._stream_code import StreamCode
 from ._stream_random import StreamRandom
 
 _Test = Callable[[list[Fingerprint]], bool]
 
 # How long a worker waits for the first batches of the others, in the modes where it otherwise would not.
 _WAIT_SECONDS = 30
-_HINT = (
-    "if the script splits the stream, pass partition=False; otherwise sort its files, and shuffle with "
-    "random.Random(epoch)"
-)
-_SAME_NUMBERS_NOTE = (
-    "a split stream loses examples unless all workers agree on the order before the split, so they share the "
-    "random numbers that might decide it; for full control, shuffle with random.Random(epoch), and augment "
-    "with np.random.default_rng([windlass.rank(), epoch])"
-)
-_OWN_NUMBERS_NOTE = (
-    "the stream does not seem to be split, so each worker reads it with its own random numbers; a shuffle "
-    "before a split would need a generator such as random.Random(epoch)"
-)
 # The number of later batches whose fingerprints a worker keeps posted.
 _SAMPLES_MAX = 32
 # A stream may never end, so its checksum is also compared after this many steps.
 _CHECKSUM_POSITIONS = (100, 1000, 10_000, 100_000)
+# The format of a saved comparison. The versions that wrote format 1 drew other numbers in a split stream.
+_FORMAT = 2
 
 _numbers = itertools.count()
 
@@ -64,18 +51,18 @@ class Stream:
         self._is_identical = False
         # The fingerprints of later batches, by epoch and position.
         self._samples: dict[str, Fingerprint] = {}
-        # Whether an epoch has begun again with separate noise, which later epochs then have from the start.
-        self._is_separated = False
-
-    @functools.cached_property
-    def _code(self) -> StreamCode:
-        return StreamCode(self._iterable)
+        # Whether this worker has resumed with other random numbers than it had.
+        self._may_be_reordered = False
+        # The numbers of an iterator, which continues where its previous epoch has ended.
+        self._continued: StreamRandom | None = None
 
     def own_batches(
         self, read: Callable[[], Iterator[Any]], strategy: Strategy | None, epoch: int
     ) -> Iterator[Any]:
         """Yields this worker's batches of an epoch."""
-        return self._select(read, self._start_epoch(strategy, epoch), strategy, epoch)
+        return self._select(
+            read, StreamRandom(self._iterable, self._number, strategy, epoch), strategy, epoch
+        )
 
     def all_batches(self, read: Callable[[], Iterator[Any]], strategy: Strategy, epoch: int) -> Iterator[Any]:
         """Returns every batch of an epoch, for `partition=False`.
@@ -88,74 +75,51 @@ class Stream:
             self._is_common = next((is_common for is_common in known if is_common is not None), None)
         if self._is_common:
             return read()
-        numbers = self._start_epoch(strategy, epoch)
+        numbers = self._continued or StreamRandom(
+            self._iterable, self._number, strategy, epoch, is_split=True
+        )
+        if isinstance(self._iterable, Iterator):
+            self._continued = numbers
         with numbers.in_use():
             rest = read()
             first = list(itertools.islice(rest, 1))
+        numbers.end_first_batch()
         if self._is_common is None:
             self._is_common = self._compare(
                 _fingerprint.of_batch(first), strategy, epoch, _hold_the_same_draws
             )
         if self._is_common is False:
-            return self._split_batches(read, first, rest, numbers)
+            self._check_order(numbers)
+            return _whole_stream(first, rest, numbers)
         if not self._is_random(numbers):
             # A resumed run takes this path in a later epoch, so every epoch must, to draw the same numbers.
             self._is_common = None
             return itertools.chain(first, rest)
-        note(_OWN_NUMBERS_NOTE)
         self._is_common = True
+        if isinstance(self._iterable, Iterator):
+            return itertools.chain(first, rest)
         _compat.stop_persistent_workers(self._iterable)
         return read()
 
     def seeded_batches(self, read: Callable[[], Iterator[Any]], seed: int) -> Iterator[Any]:
         """Yields every batch, with the same random numbers in all processes that pass this seed."""
-        numbers = self._start_epoch(None, seed)
+        numbers = StreamRandom(self._iterable, self._number, None, seed)
         with numbers.in_use():
             rest = read()
-        if self._code.is_random:
-            note(_SAME_NUMBERS_NOTE)
-        try:
-            yield from itertools.chain.from_iterable(_read_groups(rest, numbers, 1))
-        finally:
-            numbers.finish()
+        yield from _whole_stream([], rest, numbers)
 
     def is_first_batch_common(self, batch: Any, strategy: Strategy, epoch: int) -> bool:
         """Whether the other workers are known to have drawn this first batch too."""
         return bool(self._compare(_fingerprint.of_batch([batch]), strategy, epoch, _hold_the_same_draws))
 
-    def _start_epoch(self, strategy: Strategy | None, epoch: int) -> StreamRandom:
-        numbers = StreamRandom(self._iterable, self._number, strategy, epoch)
-        if self._is_separated:
-            numbers.separate(self._code)
-        return numbers
-
-    def _split_batches(
-        self, read: Callable[[], Iterator[Any]], first: list[Any], rest: Iterator[Any], numbers: StreamRandom
-    ) -> Iterator[Any]:
-        """Yields all batches of a stream whose `first` batches have shown that the script splits it."""
-        if self._code.is_random or self._is_random(numbers):
-            note(_SAME_NUMBERS_NOTE)
-        try:
-            if not self._is_separated and self._separate_noise(numbers):
-                del rest
-                _compat.stop_persistent_workers(self._iterable)
-                with numbers.in_use():
-                    first, rest = [], read()
-            yield from first
-            yield from itertools.chain.from_iterable(_read_groups(rest, numbers, 1))
-        finally:
-            numbers.finish()
-
-    def _separate_noise(self, numbers: StreamRandom) -> bool:
-        """Gives each worker its own noise, if that is safe. Returns whether the epoch must begin again."""
-        code = self._code
-        self._is_separated = code.can_restart and code.is_random and not _random.has_secrets()
-        if self._is_separated:
-            numbers.rewind()
-        # The workers have read different amounts by now, so a change of generators could upset a shuffle.
-        if self._is_separated or code.is_only_noise:
-            numbers.separate(code)
-        return self._is_separated
+    def _check_order(self, numbers: StreamRandom) -> None:
+        if self._may_be_reordered and self._is_random(numbers):
+            warn(
+                "resumed-order",
+                "a split stream resumes with other random numbers, so if it shuffles, it repeats some "
+                "examples and misses others",
+                hint="this is expected for one epoch after an upgrade; otherwise turn off persistent_workers",
+            )
 
     def _is_random(self, numbers: StreamRandom) -> bool:
         """The draws in a DataLoader's processes cannot be seen."""
@@ -170,7 +134,8 @@ class Stream:
         if strategy is not None:
             self._compare_first(first[:1], strategy, epoch)
         if strategy is not None and self._is_common is False:
-            batches = self._split_batches(read, first, rest, numbers)
+            self._check_order(numbers)
+            batches = _whole_stream(first, rest, numbers)
         else:
             batches = self._common_batches(first, rest, numbers, strategy, epoch)
         del first, rest
@@ -195,7 +160,8 @@ class Stream:
                     elif position.bit_count() == 1:
                         self._compare_later(group[:1], strategy, f"{epoch}:{position}")
                     if epoch == 0 and self._is_common and self._is_identical:
-                        checksum = functools.reduce(_fingerprint.checksum, group, checksum)
+                        with diagnostic():
+                            checksum = functools.reduce(_fingerprint.checksum, group, checksum)
                         if len(group) < world_size() or position in _CHECKSUM_POSITIONS:
                             _agreement.record("streams", f"{self._number}:{position}", checksum)
                             _agreement.compare(strategy.launcher)
@@ -207,16 +173,18 @@ class Stream:
         own = _fingerprint.of_batch(batches)
         if batches and not own:
             warn(
+                "unchecked-stream",
                 f"Windlass cannot look into a batch of type {type(batches[0]).__name__}, so it assumes that "
                 "all workers read the same stream, and gives each every n-th batch",
-                hint=_HINT,
+                hint=_hint(),
             )
         self._is_common = self._compare(own, strategy, epoch, self._begin_alike)
         if self._is_common is False:
             warn(
+                "different-streams",
                 "the workers read different streams of batches, so each trains on all of its own, and any "
                 "examples that they have in common count once for each worker",
-                hint=_HINT,
+                hint=_hint(),
             )
 
     def _compare(self, own: Fingerprint, strategy: Strategy, epoch: int, test: _Test) -> bool | None:
@@ -245,9 +213,10 @@ class Stream:
         if not all(map(_are_alike, columns)):
             self._is_common = self._save(strategy, False)
             warn(
+                "different-streams",
                 "the workers' streams begin alike but then differ, so examples have been skipped; from here "
                 "on, each worker trains on all of its own stream",
-                hint=_HINT,
+                hint=_hint(),
             )
 
     def _save(self, strategy: Strategy, is_common: bool) -> bool:
@@ -256,7 +225,10 @@ class Stream:
         if not isinstance(strategy, Average):
             with contextlib.suppress(OSError):
                 write_atomically(
-                    file, json.dumps({"is_common": is_common, "is_identical": self._is_identical}).encode()
+                    file,
+                    json.dumps(
+                        {"format": _FORMAT, "is_common": is_common, "is_identical": self._is_identical}
+                    ).encode(),
                 )
         return is_common
 
@@ -267,7 +239,10 @@ class Stream:
         if saved := list(link.directory.glob(f"worker-*.stream-{self._number}.json")):
             results = [json.loads(file.read_text()) for file in saved]
             self._is_identical = all(result.get("is_identical") for result in results)
-            return all(result["is_common"] for result in results)
+            is_older = any(result.get("format", 1) < _FORMAT for result in results)
+            is_persistent = link.restarts and epoch and getattr(self._iterable, "persistent_workers", False)
+            self._may_be_reordered = bool(is_older or is_persistent)
+            return self._save(strategy, all(result["is_common"] for result in results))
         # A worker that has not been selected for a round has not begun to read.
         waits = self._posted is None and (link.mode != "fedavg" or link.is_lockstep)
         key, own = self._posted = self._posted or (
@@ -277,6 +252,14 @@ class Stream:
         texts = board.exchange(key, json.dumps(own).encode(), _WAIT_SECONDS if waits else 0)
         posted = [json.loads(text) for text in texts]
         return None if len(posted) < 2 else self._save(strategy, test(posted))
+
+
+def _hint() -> str:
+    remedy = if_script_joins("pass partition=False", otherwise="shuffle with random.Random(epoch)")
+    return (
+        f"if the script splits the stream, {remedy}, or else draws after the split can upset a shuffle "
+        "before it, which loses examples; if it does not, sort its files"
+    )
 
 
 def _are_alike(batches: list[Fingerprint]) -> bool:
@@ -299,6 +282,14 @@ def _post(strategy: Strategy, key: str, value: Any) -> list[Any]:
     except RunEnded:
         return []  # The next call rejoins, or reports the end.
     return [json.loads(text) for text in texts]
+
+
+def _whole_stream(first: list[Any], rest: Iterator[Any], numbers: StreamRandom) -> Iterator[Any]:
+    try:
+        yield from first
+        yield from itertools.chain.from_iterable(_read_groups(rest, numbers, 1))
+    finally:
+        numbers.finish()
 
 
 def _read_groups(batches: Iterator[Any], numbers: StreamRandom, size: int) -> Iterator[list[Any]]:

@@ -8,6 +8,8 @@ from typing import Any
 import torch
 from torch.utils.data import DistributedSampler
 
+from ..._runtime import _agreement
+from ..._runtime._fingerprint import Fingerprint
 from ..._state._objects import is_instance
 from .. import _patches
 from .._compat import LoaderIterator, index_source_of, position_of, sampler_of
@@ -24,8 +26,8 @@ class _Epoch:
 
     def __init__(self, iterator: LoaderIterator, dataset: Any) -> None:
         self._iterator, self.dataset_id = weakref.ref(iterator), id(dataset)
-        # The dataset, if the ranks partition it by position.
-        self.common_dataset = dataset if _is_distributed(sampler_of(iterator)) else None
+        # A summary of the dataset, if the ranks partition it by position and have yet to compare it.
+        self.common_dataset: Fingerprint = []
         self.unloaded = length_of(iterator)
         # The sizes of the batches that are loaded, but not yet part of a step.
         self.pending = deque[int]()
@@ -106,6 +108,8 @@ class Loaders:
         epoch: _Epoch | None = getattr(iterator, _EPOCH, None) if yielded else None
         if epoch is None:
             setattr(iterator, _EPOCH, epoch := _Epoch(iterator, dataset))
+            if previous is None and _is_distributed(sampler_of(iterator)):
+                epoch.common_dataset = _agreement.describe_dataset(dataset)
             self._read = [other for other in self._read if other.dataset_id != id(dataset)]
             if previous is not None and not previous.has_ended and previous.dataset_id == id(dataset):
                 if previous.is_exhausted:

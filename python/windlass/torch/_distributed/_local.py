@@ -92,6 +92,7 @@ class LocalTrainer(Trainer):
         if self._strategy is not None:
             self._strategy.abandon()
             warn(
+                "rewrapped-model",
                 "the script has wrapped a model in DDP again, so any outer optimizer starts over, and the "
                 "summary covers only the steps from here on",
                 hint="to keep them, wrap the model only once",
@@ -162,7 +163,9 @@ class LocalTrainer(Trainer):
 
     def _on_unclear_epoch(self, problem: str) -> None:
         if self._has_epoch_rounds:
-            warn(f"{self._flag} synchronizes after each epoch, but {problem}", hint=_SET_ROUND)
+            warn(
+                "unclear-epoch", f"{self._flag} synchronizes after each epoch, but {problem}", hint=_SET_ROUND
+            )
 
     def _finish_model(self) -> Replica | None:
         if (strategy := self._strategy) is None:
@@ -179,6 +182,7 @@ class LocalTrainer(Trainer):
             )
         if isinstance(strategy.replica, DdpReplica) and not strategy.replica.has_its_parameters():
             warn(
+                "overwritten-updates",
                 "the script has replaced trained parameters, so model.safetensors lacks the other workers' "
                 "last steps in those",
                 hint="merge or convert the model in a separate script",

@@ -126,11 +126,12 @@ class Trainer(Rank):
         self._step_count += 1
         if self._step_count == 1 and _validation.registered() and self.link.launcher.mode != "fedavg":
             warn(
+                "ignored-argument",
                 f"validate_with() has no effect on a process group with `--mode {self.link.launcher.mode}`",
                 hint="use `--mode fedavg`, or report metrics with windlass.log()",
             )
-        if self._step_count == 1 and (epoch := self.loaders.trained) and epoch.common_dataset is not None:
-            _agreement.record_dataset("first loader", epoch.common_dataset)
+        if self._step_count == 1 and (epoch := self.loaders.trained) and epoch.common_dataset:
+            _agreement.record("datasets", "first loader", epoch.common_dataset)
         if self._step_count in _agreement.STEPS:
             _agreement.compare(self.link.launcher)
 

@@ -107,9 +107,10 @@ class Automatic(Joined):
         for loader in self._evaluating:
             loader.has_trained = True
             warn(
+                "training-in-eval-mode",
                 "the script trains while its model is in evaluation mode, so every worker got all the data "
                 "of this epoch",
-                hint="call model.train() before the loop, or pass the loader to windlass.torch.join()",
+                hint="call model.train() before the loop",
             )
 
     def _new_optimizers(self) -> list[Optimizer]:
@@ -141,6 +142,7 @@ class Automatic(Joined):
         modules = _modules_of(optimizers)
         if new != optimizers and len(modules) > len(_modules_of(new)) > 0:
             warn(
+                "earlier-optimizer",
                 "an earlier optimizer still exists, so its model is synchronized and saved with the new one, "
                 "and the names in model.safetensors start with `0.`, `1.` and so on",
                 hint="if that model is finished, delete its optimizer and scheduler before the next training",

@@ -88,7 +88,7 @@ def _check_equal(models: list[Any]) -> None:
     if any(model != models[0] for model in models):
         raise refused(
             "the processes of a worker have different models",
-            hint="build the same one in each, or run one worker per GPU with `python -m windlass`",
+            hint="build the same one in each, or run one worker per GPU, in place of torchrun",
         )
 
 

@@ -8,18 +8,16 @@ from torch import nn
 from torch.optim import Optimizer
 
 from ... import _session
-from ..._errors import note, refused, warn
+from ..._errors import diagnostic, note, refused, warn
 from ..._runtime import _partition
 from ..._runtime._launcher import Launcher
 from ..._session import session
 from ..._strategies import Average, Gradients, choose
 from .. import _compat, _privacy
 from .._data._loader import PartitionedLoader
-from .._data._order import Division
 from .._exchange._average import AverageTraining
 from .._exchange._gradients import GradientsTraining
 from .._exchange._optim import server_equivalent
-from .._exchange._schedules import ScheduleCheck
 from .._exchange._training import Training
 from .._islands._group import is_island
 from .._model._replica import TorchReplica
@@ -65,8 +63,9 @@ def start(
         _warn_about_extra_state(request.models)
     private = _privacy.wrappers_of([*request.optimizers, *replica.state.optimizers()])
     training = _start(request, link, replica, loader, bool(private))
-    if link.is_federated and replica.shares_extra_parameters():
+    if link.is_federated and not request.is_automatic and replica.shares_extra_parameters():
         warn(
+            "extra-parameters",
             "the optimizer has parameters outside the model that was passed to join(), and they are shared "
             "too, unless local= selects them",
             hint='pass the whole model, and add local=["head.*"] to keep a part named head at each site',
@@ -77,8 +76,6 @@ def start(
             loader.prepare_privacy(training.privacy)
     else:
         training.strategy.take_unreported = training.steps.take_loaded
-    if loader is not None and loader.division is not Division.OWN and link.size > 1:
-        training.schedule_check = ScheduleCheck.for_loader(loader.original, request.optimizers)
     return training
 
 
@@ -115,16 +112,19 @@ def _check_tables(request: Request) -> None:
             raise refused(f"embedding tables cannot be used with {obstacle}", hint=hint)
 
 
+@diagnostic()
 def _warn_about_extra_state(models: list[nn.Module]) -> None:
     for module in (module for model in models for module in model.modules()):
         if type(module).get_extra_state is not nn.Module.get_extra_state:
             warn(
+                "extra-state",
                 f"the extra state of {type(module).__name__} is neither synchronized nor restored after a "
                 "restart",
                 hint="keep whatever training changes in buffers",
             )
 
 
+@diagnostic()
 def _note_sparse_embeddings(models: list[nn.Module]) -> None:
     for module in (module for model in models for module in model.modules()):
         if not isinstance(module, (nn.Embedding, nn.EmbeddingBag)):
@@ -160,7 +160,11 @@ def _start(
         link, request.share, average_obstacle=average_obstacle, gradients_obstacle=gradients_obstacle
     )
     if request.overlap and share != "gradients":
-        warn(f'overlap=True has no effect with share="{share}"', hint="remove it from join()")
+        warn(
+            "ignored-argument",
+            f'overlap=True has no effect with share="{share}"',
+            hint="remove it from join()",
+        )
     total, _ = _partition.training_shard()
     strategy = _session.begin(
         replica,

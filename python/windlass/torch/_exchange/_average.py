@@ -9,7 +9,7 @@ import torch
 from torch.optim import Optimizer
 
 from ..._batches import Batch
-from ..._errors import note, warn
+from ..._errors import diagnostic, warn
 from ..._state._replica import Loss
 from ..._strategies import Average
 from .. import _compat, _registry
@@ -36,8 +36,6 @@ class AverageTraining(Training):
         super().__init__(strategy, replica)
         self._structure = list(map(id, replica.parameters().values()))
         self._loss_check = LossCheck()
-        # Whether a backward pass has averaged gradients since the last step.
-        self._has_averaged_backward = False
         # Activation checkpointing looks up rows during the backward pass, for which the client must be free.
         self._early = EarlySending(strategy.launcher.overlaps and not replica.tables)
         # The loaders that the latest batches came from, and whether a gradient has been computed on those.
@@ -77,7 +75,6 @@ class AverageTraining(Training):
     def backward(self, run_backward: Callable[[], None], roots: Any, loss: Loss | None) -> None:
         if is_check_due(self.strategy.progress.steps) and self.strategy.launcher.size > 1:
             self._check_loss(roots)
-            self._check_hooks()
         self._check_batches_are_known()
         self.strategy.prepare()
         self.steps.before_backward()
@@ -104,30 +101,21 @@ class AverageTraining(Training):
             self._has_local_gradients = True
         else:
             self._finish(exchange or self._begin(named, self._weight(), reported))
-            self._has_averaged_backward = True
         self.steps.on_backward(loss)
 
+    @diagnostic()
     def _check_loss(self, loss: Any) -> None:
         progress, batches = self.strategy.progress, self._current_batches()
         is_even = batches and all(batch.is_even for batch in batches)
         key = f"{progress.training}:{progress.steps}:{batches[0].offset}" if is_even else None
-        shapes = {tuple(parameter.shape) for parameter in self.replica.parameters().values()}
-        self._loss_check.run(loss, max(self._weight(), 1), shapes, key)
-
-    def _check_hooks(self) -> None:
-        proxies = {id(module.proxy) for module in self.replica.proxy_owners}
-        trained = _trained(self.replica.parameters()).values()
-        if any(_compat.has_hooks(p) for p in trained if id(p) not in proxies):
-            note(
-                "hooks on parameters run before the gradients are averaged, as under DDP, so any clipping in "
-                "them applies to each worker's own gradient"
-            )
+        self._loss_check.run(loss, max(self._weight(), 1), key)
 
     def _check_batches_are_known(self) -> None:
         self._unused.clear()
         self._passes_without_batch = 0 if self.batches else self._passes_without_batch + 1
         if self._has_uneven_batch and (self._has_read_ahead or self._passes_without_batch > 1):
             warn(
+                "prefetching",
                 "the script prefetches or reuses batches, so the workers' last batches of an epoch, which "
                 "differ in size, get the wrong weights",
                 hint="train on each batch before you load the next, or pass drop_last=True to the DataLoader",
@@ -144,20 +132,10 @@ class AverageTraining(Training):
         )
         if is_edited and not self._has_local_gradients and self.strategy.launcher.size > 1:
             warn(
+                "local-clipping",
                 "the script sets its gradients by hand and then edits them before they are averaged, so any "
                 "clipping applies to each worker's own gradient",
                 hint="compute them with backward(), which averages them first",
-            )
-        elif (
-            is_set_by_hand
-            and gradients
-            and not self._has_averaged_backward
-            and not self._has_local_gradients
-            and self.strategy.launcher.size > 1
-        ):
-            note(
-                "gradients that the script sets by hand are averaged in optimizer.step(), so any clipping "
-                "before that applies to each worker's own gradient"
             )
         if self._has_local_gradients or is_set_by_hand:
             self._exchange(1 if self._has_local_gradients else self._weight())
@@ -175,7 +153,6 @@ class AverageTraining(Training):
     def after_step(self, optimizer: Optimizer) -> None:
         self.steps.on_optimizer_step(optimizer)
         self._stepped.add(optimizer)
-        self._has_averaged_backward = False
         self._count_step(optimizer)
         self.strategy.after_step(0)
 

@@ -81,6 +81,7 @@ class EarlySending:
             )
         if any(index < backward.reads.get(id(parameter), 0) for index, parameter in enumerate(tensors)):
             warn(
+                "gradient-hook",
                 "a hook read a gradient while it was being averaged, so it saw undefined values in that step",
                 hint="pass `--no-overlap`, which sends the gradients after the backward pass",
             )

@@ -7,7 +7,7 @@ from torch.optim import Optimizer
 
 from ..._errors import refused, warn
 from ..._strategies import Gradients
-from ..._strategies.choice import USE_UPDATES
+from ..._strategies.choice import use_updates
 from .. import _patches
 from .._model._replica import TorchReplica
 from .._steps import Closure
@@ -51,21 +51,22 @@ class GradientsTraining(Training):
     def _on_state_read(self, _: Optimizer) -> None:
         if not self.replica.state.is_busy:
             warn(
+                "server-optimizer",
                 "optimizer.state_dict() has no moments, because the servers run the optimizer",
-                hint=USE_UPDATES,
+                hint=use_updates(),
             )
 
     def _on_state_load(self, _: Optimizer, state_dict: dict[str, Any]) -> None:
         if state_dict["state"] and not self.replica.state.is_busy:
             raise refused(
-                "the script loads optimizer state, but the servers run the optimizer", hint=USE_UPDATES
+                "the script loads optimizer state, but the servers run the optimizer", hint=use_updates()
             )
 
     def before_step(self, optimizer: Optimizer, closure: Closure | None) -> Closure | None:
         raise refused(
             f"the script steps a second optimizer ({type(optimizer).__name__}), but the servers run only "
             "the first",
-            hint=USE_UPDATES,
+            hint=use_updates(),
         )
 
     def _step(self, closure: Closure | None) -> Any:
@@ -80,8 +81,9 @@ class GradientsTraining(Training):
             (n for n, p in parameters.items() if p.grad is None and id(p) not in proxies), None
         ):
             warn(
+                "unused-parameter",
                 f"{unused} has no gradient, but the servers still apply weight decay and momentum to it",
-                hint=f"to skip it as PyTorch does, {USE_UPDATES}",
+                hint=f"to skip it as PyTorch does, {use_updates()}",
             )
         self.steps.on_optimizer_step(self._optimizer)
         if self._overlap is None:

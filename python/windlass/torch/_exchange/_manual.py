@@ -47,7 +47,11 @@ class ManualUpdateCheck:
     def run(self) -> None:
         """Called after an epoch without a step, and at the end. Raises `Refused` if updates would be lost."""
         if self._has_changed and self._averages:
-            warn(f"{_PROBLEM}, so no steps are counted and no checkpoints are saved", hint=_HINT)
+            warn(
+                "manual-update",
+                f"{_PROBLEM}, so no steps are counted and no checkpoints are saved",
+                hint=_HINT,
+            )
         elif self._has_changed:
             raise refused(
                 f"{_PROBLEM}, so its updates would not be shared", hint=f"{_HINT}, or use `--mode sync`"

@@ -7,7 +7,7 @@ import torch
 
 from ..._errors import refused
 from ..._runtime._connection import ServerOptimizer
-from ..._strategies.choice import USE_UPDATES
+from ..._strategies.choice import use_updates
 
 # For each class: the server optimizer's name, a map from its hyperparameters to PyTorch's names for them, and
 # the PyTorch options that the servers support only at these values.
@@ -110,20 +110,20 @@ class Hyperparameters:
         groups = self._optimizer.param_groups
         if len(groups) != len(self._constants):
             raise refused(
-                "a parameter group was added to the optimizer after join()",
-                hint=f"add it before join(), or {USE_UPDATES}",
+                "a parameter group was added to the optimizer during training",
+                hint=f"add it before training begins, or {use_updates()}",
             )
         lr = float(groups[0]["lr"])
         for group, ratio, constants in zip(groups, self._lr_ratios, self._constants, strict=True):
             if abs(float(group["lr"]) - ratio * lr) > 1e-6 * abs(float(group["lr"])):
                 raise refused(
-                    "the ratio between the learning rates of the parameter groups changed after join()",
-                    hint=USE_UPDATES,
+                    "the ratio between the learning rates of the parameter groups changed during training",
+                    hint=use_updates(),
                 )
             for key, value in constants.items():
                 if group[key] != value:
                     raise refused(
-                        f"the optimizer's {key} changed after join(), but it is constant on the servers",
-                        hint=USE_UPDATES,
+                        f"the optimizer's {key} changed during training, but it is constant on the servers",
+                        hint=use_updates(),
                     )
         return lr

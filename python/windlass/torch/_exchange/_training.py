@@ -15,8 +15,8 @@ from .._model._replica import TorchReplica
 from .._privacy import Privacy
 from .._steps import Closure, StepTracker
 from ._events import TrainingEvents
+from ._inputs import InputCheck
 from ._manual import ManualUpdateCheck
-from ._schedules import ScheduleCheck
 
 
 class Training(TrainingEvents):
@@ -29,7 +29,7 @@ class Training(TrainingEvents):
         self.batches: dict[object, Batch] = {}
         # The loops that get all of their data because they did not train on their first batch.
         self.unpartitioned_loops = 0
-        self.schedule_check: ScheduleCheck | None = None
+        self.input_check = InputCheck(strategy, replica.modules)
         self.manual_update_check = ManualUpdateCheck(replica, strategy.averages)
         self.steps = StepTracker(counts_each_optimizer=True)
         self.privacy: Privacy | None = None
@@ -69,6 +69,7 @@ class Training(TrainingEvents):
         link = self.strategy.launcher
         if self._has_read_ahead and not self.batches and link.is_federated and not link.takes_local_steps:
             warn(
+                "prefetching",
                 "the script prefetches batches, so each round ends before it has trained on the last of them",
                 hint="train on each batch before you load the next, or set the steps of a round with "
                 "`--sync-every`",
@@ -98,7 +99,7 @@ class Training(TrainingEvents):
             raise refused(
                 "the script trains in a loop that did not call backward() for its first batch, so Windlass "
                 "gave every worker all of its data",
-                hint="pass the loader to windlass.torch.join(), instead of using `python -m windlass`",
+                hint="call backward() for every batch of the loop, before you load the next",
             )
         return is_own
 
@@ -117,12 +118,11 @@ class Training(TrainingEvents):
     def _count_step(self, optimizer: Optimizer) -> None:
         self.manual_update_check.on_step()
         self._unused.clear()
-        if self.schedule_check is not None and self.strategy.progress.steps > 2:
-            check, self.schedule_check = self.schedule_check, None
-            check.run(self.replica.state, self.strategy.averages)
+        self.input_check.on_step()
         self.replica.state.count_step(optimizer)
 
     def finish(self) -> None:
+        self.input_check.stop()
         if not self.strategy.is_finished:
             self.manual_update_check.run()
             self.strategy.finish()
@@ -130,6 +130,7 @@ class Training(TrainingEvents):
                 self.privacy.restore_accountants()
             if not (self.strategy.progress.steps or self.strategy.averages or self.strategy.is_over):
                 warn(
+                    "no-steps",
                     "a worker's training ended without a step, so it has contributed nothing to the model",
                     hint="update the parameters with optimizer.step(), and give every worker some data",
                 )

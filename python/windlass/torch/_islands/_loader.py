@@ -9,7 +9,7 @@ import numpy as np
 from torch.utils.data import DistributedSampler
 
 from ..._batches import Epoch, StreamEpoch
-from ..._errors import note, refused, warn
+from ..._errors import diagnostic, refused, warn
 from ..._runtime import _agreement, _fingerprint
 from ..._runtime._island import Island
 from ..._runtime._launcher import rank, worker_info, worker_settings, world_size
@@ -20,7 +20,7 @@ from ..._strategies import Strategy
 from .. import _compat, _privacy, _registry
 from .._data._epochs import IndexEpoch
 from .._data._huggingface import node_split_of
-from .._data._loader import OWN_NUMBERS_NOTE, PartitionedLoader
+from .._data._loader import PartitionedLoader
 from .._data._order import Batching, Division, Indices, division_of_whole, length_of, sampler_of
 from .._exchange._events import TrainingEvents
 from .._exchange._training import Training
@@ -30,7 +30,7 @@ from ._sampling import JoinedBatching
 from ._training import IslandTraining
 
 _DRAWS_DIFFER = (
-    "after join(), each process draws other random numbers outside its loader, so a shuffle there that "
+    "during training, each process draws other random numbers outside its loader, so a shuffle there that "
     "precedes a split needs a generator that is seeded with the epoch"
 )
 
@@ -216,8 +216,6 @@ class IslandLoader(PartitionedLoader):
             _warn_about_same_data()
         if not is_stream:
             self._check_overlap(parts.island.call(self._split_indices))
-        if is_first and self._processes > 1:
-            note(_DRAWS_DIFFER)
         while any(sizes):
             yield sizes
             sizes = parts.load_own()
@@ -233,6 +231,7 @@ class IslandLoader(PartitionedLoader):
         # A sampler may pad its parts to equal lengths.
         if len(joined) - len(np.unique(joined)) >= len(parts):
             warn(
+                "overlapping-samplers",
                 "the samplers of a worker's processes overlap, so examples may be repeated or missed",
                 hint=_DRAWS_DIFFER,
             )
@@ -253,13 +252,13 @@ class IslandLoader(PartitionedLoader):
         if is_own and seed is not None:
             return self._stream.seeded_batches(self.read_all, seed)
         if is_own:
-            note(OWN_NUMBERS_NOTE)
             return self.read_all()
         return self._stream.own_batches(lambda: _recording(self.read_all(), epoch), None, epoch)
 
 
 def _warn_about_same_data() -> None:
     warn(
+        "overlapping-samplers",
         "the loader does not split its data among the processes of a worker, so their examples overlap",
         hint="split it by torch.distributed.get_rank(), as a DistributedSampler does",
     )
@@ -269,5 +268,6 @@ def _recording(batches: Iterator[Any], epoch: int) -> Iterator[Any]:
     """Lets the leaders find out whether they read the same stream."""
     for position, batch in enumerate(batches, 1):
         if epoch == 0 and position.bit_count() == 1:
-            _agreement.record("streams", f"batch {position}", _fingerprint.checksum(0, batch))
+            with diagnostic():
+                _agreement.record("streams", f"batch {position}", _fingerprint.checksum(0, batch))
         yield batch

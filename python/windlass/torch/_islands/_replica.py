@@ -56,7 +56,7 @@ class IslandReplica(TorchReplica):
         if not is_supported:
             raise refused(
                 f"the processes of a worker can use DDP or FSDP2, but {name} is sharded in another way",
-                hint="use fully_shard() over all, or run one worker per GPU with `python -m windlass`",
+                hint="use fully_shard() over all, or run one worker per GPU, in place of torchrun",
             )
 
     def _reshard(self) -> None:

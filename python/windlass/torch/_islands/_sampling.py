@@ -14,6 +14,7 @@ from torch.utils.data import (
     WeightedRandomSampler,
 )
 
+from ..._errors import diagnostic
 from ..._runtime import _agreement, _fingerprint
 from ..._state._objects import is_instance
 from .. import _compat, _registry
@@ -62,6 +63,7 @@ def shuffles(loader: DataLoader[Any]) -> bool:
     return sampler.shuffle if isinstance(sampler, DistributedSampler) else isinstance(sampler, RandomSampler)
 
 
+@diagnostic()
 def record_whole_loaders() -> None:
     """Has the workers compare the loaders in use that are split only among their processes."""
     for iterator in _registry.scan(_compat.LoaderIterator):

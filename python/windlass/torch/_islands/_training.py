@@ -76,6 +76,7 @@ class IslandTraining(TrainingEvents):
         self._scale, self.nested_steps = 1 if self._reads_ahead else scale, 0
         if self._reads_ahead and scale != 1 and self.island.is_leader:
             warn(
+                "prefetching",
                 "the script prefetches batches, so the last batches of an epoch count alike although they "
                 "differ in size, and a process without one repeats a batch",
                 hint="pass drop_last=True to the DataLoader",
@@ -185,6 +186,7 @@ class IslandTraining(TrainingEvents):
         own, *others = self.island.call(self._gradient_checksums, new)
         if differing := [name for name in own if any(other.get(name) != own[name] for other in others)]:
             warn(
+                "unreduced-gradient",
                 f"the gradient of {differing[0]} differs between the processes of a worker, and only that of "
                 "process 0 counts",
                 hint="wrap the model in DistributedDataParallel and call the wrapper, or use fully_shard()",

@@ -61,6 +61,7 @@ class TorchReplica(Replica):
         self.rounds_parameters = any(tensor.element_size() < 4 for tensor in floats.values())
         if any(p.dtype in (torch.float64, torch.complex128) for p in self.parameters().values()):
             warn(
+                "float64",
                 "gradients and updates are sent as float32, so float64 parameters lose precision",
                 hint="convert the model with model.float()",
             )
@@ -131,7 +132,7 @@ class TorchReplica(Replica):
         if missing := [name for name in names if name not in tensors]:
             raise refused(
                 f"the model no longer has the tensor {missing[0]}",
-                hint="change the structure of the model before join(), or join again afterward",
+                hint="change the structure of the model before training begins, or between two trainings",
             )
         return [tensors[name] for name in names]
 

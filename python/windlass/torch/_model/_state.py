@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from torch.optim import Optimizer
 
-from ..._errors import warn
+from ..._errors import if_script_joins, warn
 from ..._state import _devices
 from .. import _registry
 from .._noise_schedule import NoiseSchedule, scheduler_types
@@ -158,8 +158,12 @@ class TrainingState:
         self._steps = steps
         if not self._schedulers and "initial_lr" in optimizer.param_groups[0]:
             warn(
+                "outdated-optimizer",
                 f"resuming after {steps} steps without advancing the learning rate scheduler",
-                hint="if the scheduler steps after every batch, pass it to join() as scheduler=",
+                hint=if_script_joins(
+                    "if the scheduler steps after every batch, pass it to join() as scheduler=",
+                    otherwise="this matters only if the scheduler steps after every batch",
+                ),
             )
 
 

@@ -125,6 +125,7 @@ def _check_only_looked_up(gradient: torch.Tensor) -> None:
     """Lookups give the proxy the gradient -0.0. A penalty on its zeros adds +0.0, which makes it +0.0."""
     if not gradient.signbit().all() or gradient.any():
         warn(
+            "table-unaffected",
             "the loss uses the parameter of an embedding table, as a penalty over model.parameters() does, "
             "which has no effect on the table's rows",
             hint="pass weight_decay= to the table, or penalize the rows that it returns",

@@ -149,6 +149,7 @@ def _check_optimizer_state(module: TableModule, group: Group) -> None:
         and _HAS_STEPPED_TABLES not in group
     ):
         warn(
+            "table-unaffected",
             "the rows of an embedding table keep their optimizer state, although the optimizer is new",
             hint='to reset it, load the table\'s state_dict() without the key "optimizer_state"',
         )
@@ -163,6 +164,7 @@ def _check_for_untrained_tables() -> None:
         ]
         if unchecked - {sharing[0].gradients for o in optimizers for sharing, _ in modules_of(o)}:
             warn(
+                "untrained-table",
                 "an embedding table is not trained, because no optimizer has its parameter",
                 hint="pass all of model.parameters() to the optimizer, or freeze the table",
             )

@@ -167,6 +167,7 @@ class TableModule(nn.Module):
         proxy = self.proxy
         if version_of(proxy) != self._proxy_version or any(proxy.tolist()):
             warn(
+                "table-unaffected",
                 "the script changes its parameters in place, which has no effect on embedding tables",
                 hint="rows change only through optimizer.step() and load_state_dict()",
             )
@@ -182,6 +183,7 @@ class TableModule(nn.Module):
             ids = arrays.get("ids", np.arange(len(arrays["weight"])))
             if arrays["weight"][ids == self.padding_idx].any():
                 warn(
+                    "table-unaffected",
                     "the loaded row of padding_idx is ignored, because that id always reads as zeros",
                     hint="set the row to zero, or remove padding_idx=",
                 )

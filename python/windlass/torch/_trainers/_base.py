@@ -55,6 +55,7 @@ def study_metrics(logged: Mapping[str, Any]) -> dict[str, float]:
     sent = [name for name in metrics if len(name.encode()) <= NAME_BYTES_MAX][:METRICS_MAX]
     if omitted := [name for name in metrics if name not in sent]:
         warn(
+            "omitted-metrics",
             f"the study does not get {len(omitted)} of the trainer's metrics, such as {omitted[0]}",
             hint=f"compute at most {METRICS_MAX}, with names of up to {NAME_BYTES_MAX} bytes",
         )

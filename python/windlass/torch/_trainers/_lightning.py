@@ -14,12 +14,13 @@ from types import ModuleType
 from typing import Any
 
 from ..._errors import note
+from ..._runtime._imports import after_import
 from ..._runtime._launcher import launcher
 from ..._runtime._torchrun import is_inside_torchrun
 from ..._validation_log import log_validation
 from .._islands import _group
 from .._islands._training import IslandTraining
-from .._patches import Function, Patch, after_import
+from .._patches import Function, Patch
 from .._steps import examples_in
 from ._base import TrainerAdapter, replaced, study_metrics
 

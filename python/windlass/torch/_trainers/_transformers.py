@@ -6,10 +6,11 @@ import traceback
 from types import ModuleType
 from typing import Any
 
+from ..._runtime._imports import after_import
 from ..._validation_log import log_validation
 from .._data._order import length_of
 from .._islands._training import IslandTraining
-from .._patches import Function, Patch, after_import
+from .._patches import Function, Patch
 from ._base import TrainerAdapter, replaced, study_metrics
 
 _EVALUATING_METHODS = ("evaluate", "predict", "evaluation_loop")

@@ -1,0 +1,77 @@
+"""Carries a stream's common random numbers into the processes of its DataLoader.
+
+A process inherits nothing unless it is forked, so everything is passed through `worker_init_fn`.
+"""
+
+import random
+from collections.abc import Callable
+from typing import Any
+
+from torch.utils.data import DataLoader, get_worker_info
+
+from ..._state import _own_generators, _random
+from .. import _patches
+from . import _entropy, _split_draws
+from ._split_draws import SplitDraws
+
+
+def install() -> None:
+    """Intercepts the start of a loader's processes."""
+    _patches.LOADER_PROCESSES.install(_start)
+
+
+def _start(start: Callable[..., None], iterator: Any, loader: DataLoader[Any]) -> None:
+    if (entropy := _entropy.current()) is None:
+        return start(iterator, loader)
+    # A dataset that refers to a function cannot be pickled while that function is replaced.
+    draws = _split_draws.activate(None)
+    functions = loader.worker_init_fn, loader.collate_fn
+    try:
+        process = _LoaderProcess(loader, entropy, is_split=draws is not None)
+        loader.worker_init_fn, loader.collate_fn = process.initialize, process.collate
+        start(iterator, loader)
+    finally:
+        loader.worker_init_fn, loader.collate_fn = functions
+        _split_draws.activate(draws)
+
+
+class _LoaderProcess:
+    """Wraps the functions that a loader calls in each of its processes, which gets a copy of this object."""
+
+    def __init__(self, loader: DataLoader[Any], entropy: random.Random, is_split: bool) -> None:
+        self._initialize, self._collate = loader.worker_init_fn, loader.collate_fn
+        self._entropy, self._is_split = entropy, is_split
+        self._draws: SplitDraws | None = None
+        self._unseeded = [own if _entropy.is_unseeded(own) else None for own in self._generators(loader)]
+
+    def _generators(self, owner: Any) -> list[Any]:
+        return _own_generators.reachable((owner.dataset, self._collate), through_containers=True)
+
+    def initialize(self, worker_id: int) -> None:
+        """Called after PyTorch has seeded the global generators from the stream's numbers."""
+        _entropy.activate(self._entropy)
+        self._seed_module_variables()
+        before = _random.capture_host()
+        if self._initialize is not None:
+            self._initialize(worker_id)
+        if self._is_split:
+            info: Any = get_worker_info()
+            self._draws = SplitDraws(info.seed, seeded=_random.changed(before, _random.capture_host()))
+            _split_draws.activate(self._draws)
+
+    def _seed_module_variables(self) -> None:
+        """A process that is not forked imports the script again, which creates its generators again."""
+        if len(found := self._generators(get_worker_info())) != len(self._unseeded):
+            return
+        for own, original in zip(found, self._unseeded, strict=True):
+            if type(own) is type(original) and own is not original:
+                _own_generators.set_state(
+                    own, _own_generators.seeded_state(own, _entropy.common_bits(128) or 0)
+                )
+
+    def collate(self, examples: Any) -> Any:
+        """Called for each batch."""
+        batch = self._collate(examples)
+        if self._draws is not None:
+            self._draws.end_first_batch()
+        return batch
