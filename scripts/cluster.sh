@@ -85,5 +85,5 @@ while [ -n "$running" ]; do
     done
     running="$alive"
 done
-wait "$observer" || echo "warning: the evaluations during training were not recorded" >&2
+wait "$observer" || echo "note: the evaluations during training were not recorded" >&2
 windlass eval "$run"

@@ -14,6 +14,7 @@
 #   hunt           the simulator's search for failures: 200 seeds, 2,000 with --ci, 300,000 with --all
 #   python         pytest against the installed wheel: the API, the examples, the docs and the scripts
 #   mutations      (--all) breaks one rule of the cores at a time, which a test must notice
+#   newest         (--ci) the quick Python tests and the contract tests, on the newest Python and PyTorch
 #   clusters       (--ci) the Slurm, Kubernetes and tuning examples in network namespaces; with --all also Ray
 #   sweeps         (--all) the Python tests marked `slow`
 #   s3             (--all) checkpoints on a local S3 server
@@ -51,7 +52,7 @@ for argument in "$@"; do
         *) parts="$parts $argument" ;;
     esac
 done
-quick_parts="lint rust hunt python" ci_parts="clusters" all_parts="mutations sweeps s3 pytorch upgrade"
+quick_parts="lint rust hunt python" ci_parts="newest clusters" all_parts="mutations sweeps s3 pytorch upgrade"
 contains() { [[ " $1 " == *" $2 "* ]]; }
 for part in $parts; do
     contains "$quick_parts $ci_parts $all_parts" "$part" || usage_error "unknown argument \`$part\`"
@@ -88,6 +89,7 @@ if selected rust; then rust_tests; fi
 await install_dependencies
 if selected lint; then lint_python_and_shell; fi
 if selected python sweeps; then python_tests; fi
+if selected newest; then newest_tests; fi
 if selected clusters; then cluster_tests; fi
 if selected s3; then s3_tests; fi
 if selected pytorch; then pytorch_version_tests; fi

@@ -18,7 +18,7 @@ jobs:
     uses: ./.github/workflows/tier.yml
     with:
       tier: --ci
-      parts: '["lint", "rust", "hunt", "python", "clusters"]'
+      parts: '["lint", "rust", "hunt", "python", "newest", "clusters"]'
 
   wheel:
     strategy:

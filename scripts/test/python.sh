@@ -1,4 +1,4 @@
-# The parts `python`, `sweeps`, `pytorch` and `upgrade` of scripts/test.sh.
+# The parts `python`, `newest`, `sweeps`, `pytorch` and `upgrade` of scripts/test.sh.
 # shellcheck shell=bash
 
 # install_wheel ENVIRONMENT: packages the programs that are already built, and installs the wheel.
@@ -32,6 +32,20 @@ python_tests() {
     if selected sweeps; then step "sweeps: pytest" run_pytest python --all -m slow; fi
 }
 
+# The quick tier includes the contract tests. The GPU emulator does not work with pip's builds of PyTorch.
+with_newest() {
+    install_wheel newest
+    run_pytest newest -m "not gpu"
+}
+
+newest_tests() {
+    if ! can_install_newest; then
+        skip "newest: pytest" "needs python$newest_python or micromamba"
+    elif needs "newest: pytest" "$programs_step" "setup: target/newest"; then
+        step "newest: pytest" with_newest
+    fi
+}
+
 # with_pytorch VERSION PYTEST_ARGUMENT...: runs the contract tests and these others. The environment takes several
 # gigabytes, so it is removed if they pass. The GPU emulator does not work with these builds.
 with_pytorch() {
@@ -48,7 +62,7 @@ pytorch_version_tests() {
     local version
     needs "pytorch: all versions" "$programs_step" || return 0
     step "pytorch: 2.4.0" with_pytorch 2.4.0 -k 'not [ddp]'
-    for version in 2.7.0 2.16.0; do
+    for version in 2.7.0 "$newest_pytorch"; do
         step "pytorch: $version" with_pytorch "$version" tests/python/test_{backend,ddp_modes,embedding}.py
     done
 }

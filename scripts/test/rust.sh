@@ -19,12 +19,12 @@ fi
 
 build() {
     local targets=(--lib --bins --examples)
-    if "$all" && selected rust python clusters sweeps s3 pytorch upgrade; then
+    if "$all" && selected rust python newest clusters sweeps s3 pytorch upgrade; then
         step "build: release" cargo build "${workspace[@]}" "${targets[@]}" --release --target-dir "$target/optimized" \
             --features windlass/object-store
     fi
     if selected rust; then targets+=(--tests); fi
-    if selected rust mutations || { ! "$all" && selected hunt python clusters; }; then
+    if selected rust mutations || { ! "$all" && selected hunt python newest clusters; }; then
         step "build: workspace" cargo build "${workspace[@]}" "${targets[@]}"
     fi
 }

@@ -6,6 +6,9 @@ unset PYTHONDONTWRITEBYTECODE
 # The tests must import the installed wheel, not a source tree.
 unset PYTHONPATH
 
+# What a user who installs everything today gets.
+newest_python=3.15 newest_pytorch=2.16.0
+
 has() { command -v "$1" >/dev/null; }
 
 # Exits unless the tools that every part needs are present.
@@ -66,6 +69,21 @@ python_environment() {
     pip_install python --no-deps 'recbole==1.2.1'
 }
 
+can_install_newest() { has "python$newest_python" || has micromamba; }
+
+# Creates target/newest. Only pip has the newest PyTorch, whose GPU libraries take several gigabytes.
+newest_environment() {
+    if [ ! -x "$target/newest/bin/python$newest_python" ]; then
+        rm -rf "${target:?}/newest"
+        if has micromamba; then
+            micromamba create --quiet --yes --no-pyc --prefix "$target/newest" --channel conda-forge "python=$newest_python" pip
+        else
+            "python$newest_python" -m venv "$target/newest"
+        fi
+    fi
+    pip_install newest "torch==$newest_pytorch" --requirement tests/requirements.txt
+}
+
 # Creates target/clusters, which needs no deep learning framework.
 cluster_environment() {
     create_venv clusters
@@ -75,6 +93,7 @@ cluster_environment() {
 
 install_dependencies() {
     if selected lint python sweeps; then run_step "setup: target/python" python_environment; fi
+    if selected newest && can_install_newest; then run_step "setup: target/newest" newest_environment; fi
     if selected clusters && can_create_hosts; then run_step "setup: target/clusters" cluster_environment; fi
 }
 

@@ -24,9 +24,10 @@ case "$call" in
 esac
 """
 TOOLS = ["cargo", "cargo-nextest", "cc", "git", "tar", "ip", "unshare", "timeout", "apt-get", "python3"]
-TOOLS += ["shellcheck", "chromium", "slurmctld", "munged"]
+TOOLS += ["shellcheck", "chromium", "slurmctld", "munged", "python3.15"]
 INSTALLED = [f"python/bin/{name}" for name in ("python", "pip", "ruff", "lint-imports", "mypy")]
 INSTALLED += ["clusters/bin/python", "clusters/bin/pip", "debug/hunt"]
+INSTALLED += ["newest/bin/python", "newest/bin/python3.15"]
 
 
 class Clone:
@@ -88,7 +89,7 @@ def parts(names):
 
 
 QUICK = {"lint", "rust", "hunt", "python"}
-CI = QUICK | {"clusters"}
+CI = QUICK | {"newest", "clusters"}
 ALL = CI | {"mutations", "sweeps", "s3", "pytorch", "upgrade"}
 
 
@@ -137,13 +138,13 @@ def test_only_the_chosen_parts_run(clone, chosen):
         ("cargo fmt*", ["lint: rustfmt"]),
         ("cargo nextest*--skip ci::*", ["rust: quick tier"]),
         ("cargo clippy*", ["lint: Clippy"]),
-        ("*-m pytest*", ["python: pytest"]),
+        ("*-m pytest*", ["python: pytest", "newest: pytest"]),
     ],
 )
 def test_a_failure_hides_no_other_result(clone, call, failed):
     _, healthy = clone.run("--ci")
     code, results = clone.run("--ci", FAIL=call)
-    assert (code, results["FAILED"]) == (1, failed)
+    assert (code, set(results["FAILED"])) == (1, set(failed))
     assert set(results["passed"]) == set(healthy["passed"]) - set(failed)
 
 
@@ -164,7 +165,7 @@ def test_a_failed_build_skips_only_what_needs_it(clone):
     ("variables", "skipped"),
     [
         ({"FAIL": "unshare*"}, {"rust", "clusters"}),
-        ({"PYTEST_OUTPUT": "SKIPPED [1] test_page.py:7: needs a browser"}, {"python"}),
+        ({"PYTEST_OUTPUT": "SKIPPED [1] test_page.py:7: needs a browser"}, {"python", "newest"}),
     ],
 )
 def test_a_skip_is_reported_and_fails_only_in_ci(clone, variables, skipped):
