@@ -17,7 +17,7 @@ pub(crate) enum SignalScope {
     Children,
 }
 
-/// A child that leads a Unix process group, so that Ctrl-C does not reach it. Dropping this kills the group.
+/// A child that leads a Unix process group, so that Ctrl-C does not reach it. Dropping this kills it.
 pub(crate) struct LocalProcess {
     pub(crate) child: Child,
     scope: SignalScope,
@@ -72,8 +72,7 @@ impl LocalProcess {
 
 impl Drop for LocalProcess {
     fn drop(&mut self) {
-        // A script that is still running may have started processes, as with `mp.spawn`.
-        if let Some(group) = self.pid() {
+        if let Some(group) = self.group() {
             let _ = kill_process_group(group, Signal::KILL);
         }
     }

@@ -169,6 +169,8 @@ impl ScriptWorkers {
                 _ => break exited,
             }
         };
+        // Dropping the other workers would leave the processes that they have started, as with `mp.spawn`.
+        self.children.kill().await;
         let failure = match exited.status.success() {
             true => self.script.never_joined(),
             false => {
