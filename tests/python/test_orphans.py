@@ -90,6 +90,23 @@ sys.exit(1)
     until(lambda: not survivors(), seconds=30)
 
 
+@requires("torch")
+def test_loader_processes_from_a_fork_server_end_with_their_script(workspace, survivors):
+    source = """
+import torch
+def initialize(_):
+    register()
+if __name__ == "__main__":
+    import windlass.torch
+    processes = dict(num_workers=1, worker_init_fn=initialize, multiprocessing_context="forkserver")
+    for _ in torch.utils.data.DataLoader(range(8), **processes):
+        os._exit(1)
+"""
+    workspace.train(PRELUDE + source, "--workers 1", code=5)
+    assert list(workspace.path.glob("*.alive"))
+    until(lambda: not survivors(), seconds=30)
+
+
 def test_a_shell_wrapper_and_its_other_commands_are_killed(workspace, survivors):
     script = shlex.join(workspace.write(PRELUDE + JOIN + "register()\ntime.sleep(600)"))
     other = shlex.join(workspace.write(PRELUDE + "hang()", "other.py"))

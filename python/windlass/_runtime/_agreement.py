@@ -84,8 +84,8 @@ def identical_batches() -> Difference:
         "identical-batches",
         "the workers seem to train on the same batches, so they repeat each other's work",
         if_script_joins(
-            "partition the data with windlass.shard(), or iterate over the loader that "
-            "windlass.torch.join() returns",
+            "partition the data with windlass.shard(), or let windlass.torch.join() partition a loader, and "
+            "iterate over the one that it returns",
             otherwise="partition the data with windlass.shard(), or read it through a PyTorch DataLoader",
         ),
     )

@@ -1,14 +1,17 @@
-"""Carries a stream's common random numbers into the processes of its DataLoader.
+"""Prepares the processes of a DataLoader, above all with a stream's common random numbers.
 
 A process inherits nothing unless it is forked, so everything is passed through `worker_init_fn`.
 """
 
+import functools
+import multiprocessing
 import random
 from collections.abc import Callable
 from typing import Any
 
 from torch.utils.data import DataLoader, get_worker_info
 
+from ..._runtime._loader_exit import exit_with_script
 from ..._state import _own_generators, _random
 from .. import _patches
 from . import _entropy, _split_draws
@@ -21,14 +24,15 @@ def install() -> None:
 
 
 def _start(start: Callable[..., None], iterator: Any, loader: DataLoader[Any]) -> None:
-    if (entropy := _entropy.current()) is None:
-        return start(iterator, loader)
     # A dataset that refers to a function cannot be pickled while that function is replaced.
     draws = _split_draws.activate(None)
     functions = loader.worker_init_fn, loader.collate_fn
     try:
-        process = _LoaderProcess(loader, entropy, is_split=draws is not None)
-        loader.worker_init_fn, loader.collate_fn = process.initialize, process.collate
+        if (entropy := _entropy.current()) is not None:
+            process = _LoaderProcess(loader, entropy, is_split=draws is not None)
+            loader.worker_init_fn, loader.collate_fn = process.initialize, process.collate
+        if (loader.multiprocessing_context or multiprocessing).get_start_method() == "forkserver":
+            loader.worker_init_fn = functools.partial(exit_with_script, loader.worker_init_fn)
         start(iterator, loader)
     finally:
         loader.worker_init_fn, loader.collate_fn = functions

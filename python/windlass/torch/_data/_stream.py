@@ -258,7 +258,7 @@ def _hint() -> str:
     remedy = if_script_joins("pass partition=False", otherwise="shuffle with random.Random(epoch)")
     return (
         f"if the script splits the stream, {remedy}, or else draws after the split can upset a shuffle "
-        "before it, which loses examples; if it does not, sort its files"
+        "before it, which loses examples; if it does not, sort its files, and seed nothing in it by rank"
     )
 
 
