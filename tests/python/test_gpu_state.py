@@ -199,7 +199,7 @@ assert partitions("cuda") == expected and [len(rows) for rows in expected] == [1
     run_two_workers(workspace, source, "--mode fedavg --partition shards:1")
 
 
-def test_a_stream_on_a_gpu_has_a_common_order_and_its_own_noise(workspace):
+def test_a_stream_on_a_gpu_has_a_common_order_and_common_noise(workspace):
     source = """
 class Stream(data.IterableDataset):
     def __iter__(self):
@@ -211,7 +211,7 @@ faults.save({"rows": seen[::2], "noise": seen[1::2]})
 """
     first, second = map(run_two_workers(workspace, source).result, range(2))
     assert sorted([*first["rows"], *second["rows"]]) == list(range(16))
-    assert len({*first["noise"], *second["noise"]}) == 16
+    assert list(first["noise"]) == list(second["noise"]) and len(set(first["noise"])) == 8
 
 
 @pytest.mark.parametrize("flags", ["--workers 2", pytest.param("--workers 1 --mode async", marks=slow)])
