@@ -66,6 +66,7 @@ class SplitDraws:
         # A stream that seeds a global generator, or saves its state to repeat some draws, relies on it.
         self._seeded = set(seeded)
         self._saved: dict[str, Any] = {}
+        self._drawn_after_saving: set[str] = set()
 
     @property
     def has_drawn(self) -> bool:
@@ -87,6 +88,7 @@ class SplitDraws:
             return function
         if library in self._saved:
             self._sites[site] = original
+            self._drawn_after_saving.add(library)
         else:
             is_own = str(caller.f_globals.get("__name__")).partition(".")[0] in _AUGMENTATION_PACKAGES
             if is_own and self._is_first_batch:
@@ -106,9 +108,9 @@ class SplitDraws:
                 self._saved[library] = state
         elif name in _SEEDING or state is not self._saved.get(library):
             self._seeded.add(library)
-        elif library in self._seeded:
-            # The seed was a temporary one, as in `torch.random.fork_rng`.
-            self._seeded.remove(library)
+        elif library in self._seeded or library not in self._drawn_after_saving:
+            # There are no draws to repeat. Any seed was a temporary one, as in `torch.random.fork_rng`.
+            self._seeded.discard(library)
             del self._saved[library]
 
 
