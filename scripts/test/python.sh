@@ -35,7 +35,7 @@ python_tests() {
 # The quick tier includes the contract tests. The GPU emulator does not work with pip's builds of PyTorch.
 with_newest() {
     install_wheel newest
-    run_pytest newest -m "not gpu"
+    run_pytest newest -m "not gpu" tests/python tests/package/test_wheel.py
 }
 
 newest_tests() {

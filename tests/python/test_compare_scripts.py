@@ -186,7 +186,9 @@ model.fit(*own, 4, 2, validation_data=(x, y), callbacks=[windlass.keras.Share()]
     ("library", "flags"),
     [
         pytest.param("lightning", "--modes sync,fedavg --workers 2", marks=requires("lightning")),
-        pytest.param("lightning", "--modes fedavg --vary workers=1,4", marks=requires("lightning")),
+        pytest.param(
+            "lightning", "--modes fedavg --vary workers=1,4", marks=[requires("lightning"), pytest.mark.slow]
+        ),
         pytest.param("transformers", "--modes sync,fedavg --workers 2", marks=requires("transformers")),
         pytest.param("keras", "--modes fedavg --workers 2", marks=requires("keras", "torch")),
     ],

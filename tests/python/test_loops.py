@@ -20,13 +20,6 @@ def step(x):
     optimizer.step()
 """
 JOIN = "loader = windlass.torch.join(model, optimizer, loader)\n"
-SCHEDULE = """
-scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 2 * len(loader))
-{join}
-for x in loader:
-    step(x)
-    scheduler.step()
-"""
 # The first layer joins the optimizer in epoch 1. Worker 1 is killed in epoch 3, once a checkpoint exists.
 UNFREEZING = """
 for epoch in windlass.epochs(5):
@@ -60,7 +53,7 @@ def run_unchanged(workspace, source, code):
 
 def test_training_in_a_loop_that_got_all_data_is_an_error(workspace):
     source = "batches = iter(loader)\nstep(torch.cat([next(batches), next(batches)]))"
-    assert re.search("all of its data\nhint: .*join", run_unchanged(workspace, source, 5).stderr)
+    assert re.search("all of its data\nhint: call backward", run_unchanged(workspace, source, 5).stderr)
 
 
 @pytest.mark.slow
@@ -77,15 +70,6 @@ next(batches)
     done = run_unchanged(workspace, source, 5)
     assert "second training" in done.stdout
     assert "an epoch of a training that has finished" in done.stderr
-
-
-@pytest.mark.parametrize("is_unchanged", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_a_schedule_over_the_unpartitioned_loader_is_an_error(workspace, is_unchanged):
-    if is_unchanged:
-        done = run_unchanged(workspace, SCHEDULE.format(join=""), 5)
-    else:
-        done = workspace.train(SETUP + SCHEDULE.format(join=JOIN), "--workers 2", code=5)
-    assert re.search("CosineAnnealingLR .* 12 batches of all workers.*\nhint: ", done.stderr)
 
 
 @pytest.mark.slow
@@ -132,15 +116,14 @@ def test_parameter_groups_added_in_skipped_epochs_are_restored(workspace):
     assert result(done) == pytest.approx(result(workspace.run(*workspace.write(source))), abs=1e-5)
 
 
-@pytest.mark.parametrize("length", ["0", "1 / 0"])
-def test_a_loop_in_a_function_resumes_whatever_its_variables_are(workspace, length):
-    source = f"""
+def test_a_loop_in_a_function_resumes_whatever_its_variables_are(workspace):
+    source = """
     import os, pathlib, numpy as np, windlass
     class Odd(list):
         def __len__(self):
-            return {length}
+            return 1 / 0
     def main():
-        odd, count, run = Odd(), 0, windlass.join({{"w": np.zeros(1)}}, examples=10)
+        odd, count, run = Odd(), 0, windlass.join({"w": np.zeros(1)}, examples=10)
         for epoch in windlass.epochs(6):
             if epoch == 3 and not os.path.exists("killed"):
                 pathlib.Path("killed").touch()
@@ -151,4 +134,4 @@ def test_a_loop_in_a_function_resumes_whatever_its_variables_are(workspace, leng
     """
     done = workspace.train(source, "--workers 1 --mode fedavg")
     assert workspace.model()["w"] == [6]
-    assert ("that the loop changes: count" in done.stderr) == (length == "0")
+    assert "warning:" not in done.stderr

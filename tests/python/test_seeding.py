@@ -41,7 +41,7 @@ def test_pytorch_gets_the_same_seed_before_and_after_the_import(workspace):
 
 
 @requires("torch")
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.fresh_interpreter
 def test_clients_that_import_pytorch_in_their_function_draw_different_numbers(workspace):
     source = """

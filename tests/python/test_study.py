@@ -386,7 +386,7 @@ def test_a_column_that_float32_rounds_is_named_in_a_study_and_in_a_local_run(stu
     finish(*(study.join(f"s{site}", "--data", f"data{site}") for site in range(3)), server)
     local = study.workspace.run("windlass", "train", "--data", "data0/train.csv", "--epochs", 1)
     for output in server.output, local.stderr:
-        assert re.findall(r'the feature "(\w)" stays so close .* accurate\n', output) == ["b"] * warns
+        assert re.findall(r'the feature "(\w)" stays so close .* accurate \[', output) == ["b"] * warns
 
 
 def test_a_site_that_misses_a_deadline_is_told(study):
