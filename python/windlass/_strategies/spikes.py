@@ -28,5 +28,5 @@ class SpikeCheck:
                 "update-spike",
                 f"one update was over {_RATIO} times as large as the others; if the script replaced its "
                 "parameters there, the servers have applied that as an update, once for each worker",
-                hint="load parameters before training begins, or between two trainings",
+                hint="load parameters before training begins, or after it has finished",
             )

@@ -132,7 +132,7 @@ class TorchReplica(Replica):
         if missing := [name for name in names if name not in tensors]:
             raise refused(
                 f"the model no longer has the tensor {missing[0]}",
-                hint="change the structure of the model before training begins, or between two trainings",
+                hint="change the structure of the model before training begins, or after it has finished",
             )
         return [tensors[name] for name in names]
 
