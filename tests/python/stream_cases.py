@@ -80,9 +80,52 @@ def noise_with_a_temporary_seed(rows, library):
         yield row
 
 
+def states():
+    return random.getstate(), np.random.get_state(), torch.get_rng_state()
+
+
+def restore(python, numpy, pytorch):
+    random.setstate(python), np.random.set_state(numpy), torch.set_rng_state(pytorch)
+
+
+def saved_states(rows, _):
+    for row in rows:
+        states()
+        yield row
+
+
+def states_saved_by_rank_0(rows, library):
+    return rows if position()[0] else saved_states(rows, library)
+
+
+def undone_noise(rows, library):
+    for row in rows:
+        saved = states()
+        NOISES[library]()
+        restore(*saved)
+        yield row
+
+
+def repeated_noise(rows, library):
+    for row in rows:
+        saved, first = states(), NOISES[library]()
+        restore(*saved)
+        assert NOISES[library]() == first
+        yield row
+
+
 def split(rows, _):
     rank, size = position()
     return itertools.islice(rows, rank, None, size)
+
+
+STATE_STAGES = [
+    noise_with_a_temporary_seed,
+    saved_states,
+    states_saved_by_rank_0,
+    undone_noise,
+    repeated_noise,
+]
 
 
 class Stream(IterableDataset):
@@ -102,7 +145,11 @@ class Stream(IterableDataset):
 def generate(seed):
     """Returns a stream's stages, who splits it, and the options of its loader's processes."""
     rng = random.Random(seed)
-    kinds = [shuffle, shuffle_chunks, subsample, noise, uneven_noise, noise_with_a_temporary_seed]
+    if seed < 0:
+        # Worker 0 handles its first row before any coin is tossed, and the others afterwards.
+        library = rng.choice(list(NOISES))
+        return [(subsample, library), (split, None), (STATE_STAGES[seed], library)], "declared", {}
+    kinds = [shuffle, shuffle_chunks, subsample, noise, uneven_noise, *rng.sample(STATE_STAGES, 2)]
     libraries = rng.sample(list(NOISES), rng.randint(1, 3))
     before, after = (
         [(rng.choice(kinds), rng.choice(libraries)) for _ in range(rng.randint(1, 2))] for _ in "ab"
@@ -114,7 +161,7 @@ def generate(seed):
 
 def read(method, seed):
     stages, splitter, options = generate(seed)
-    random.seed(seed), np.random.seed(seed), torch.manual_seed(seed)
+    random.seed(seed), np.random.seed(abs(seed)), torch.manual_seed(seed)
     model = torch.nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
     options = {} if method == "none" else options | {"multiprocessing_context": method}

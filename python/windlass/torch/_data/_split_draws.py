@@ -10,7 +10,7 @@ import functools
 import random
 import sys
 import threading
-from collections.abc import Callable, Collection
+from collections.abc import Collection, Hashable
 from types import FrameType
 from typing import Any
 
@@ -19,9 +19,8 @@ import torch
 from torch.nn import functional
 
 from ..._runtime._launcher import rank
-from ..._state import _own_generators, _random
-
-Function = Callable[..., Any]
+from ..._state import _own_generators
+from ._call_sites import CallSites, Function, Site
 
 _SEEDING = {"seed", "manual_seed"}
 _SAVING = {"getstate", "get_state", "get_rng_state"}
@@ -57,16 +56,11 @@ class SplitDraws:
 
     def __init__(self, key: int, seeded: Collection[str] = ()) -> None:
         self._key = key
-        # For each call site, the function that draws in place of the original.
-        self._sites: dict[tuple[int, int, Function], Function] = {}
-        self._augmentations: list[tuple[int, int, Function]] = []
+        self._libraries = {library: CallSites(library in seeded) for _, library, _ in _MODULES}
+        self._augmentations: list[tuple[CallSites, Hashable]] = []
         # The number of call sites so far, for each pair of a calling and a called function.
         self._counts = collections.Counter[tuple[str, str, str]]()
         self._is_first_batch = True
-        # A stream that seeds a global generator, or saves its state to repeat some draws, relies on it.
-        self._seeded = set(seeded)
-        self._saved: dict[str, Any] = {}
-        self._drawn_after_saving: set[str] = set()
 
     @property
     def has_drawn(self) -> bool:
@@ -77,41 +71,38 @@ class SplitDraws:
         """Lets augmentations differ. Earlier, they would have hidden that the workers read the same data."""
         self._is_first_batch = False
         while self._augmentations:
-            del self._sites[self._augmentations.pop()]
+            sites, position = self._augmentations.pop()
+            del sites.by_position[position]
 
     def function_for(self, library: str, name: str, original: Function, caller: FrameType) -> Function:
         """Returns what to call in place of a function that draws."""
-        if library in self._seeded:
+        sites = self._libraries[library]
+        if sites.is_seeded:
             return original
-        site = id(caller.f_code), caller.f_lasti, original
-        if (function := self._sites.get(site)) is not None:
-            return function
-        if library in self._saved:
-            self._sites[site] = original
-            self._drawn_after_saving.add(library)
-        else:
+        position = id(caller.f_code), caller.f_lasti, original
+        if (site := sites.by_position.get(position)) is None:
             is_own = str(caller.f_globals.get("__name__")).partition(".")[0] in _AUGMENTATION_PACKAGES
             if is_own and self._is_first_batch:
                 is_own = False
-                self._augmentations.append(site)
+                self._augmentations.append((sites, position))
             # The seed does not depend on positions in the source, which any edit would change.
             place = caller.f_code.co_qualname, library, name
             self._counts[place] += 1
             seed = _own_generators.digest(repr((self._key, place, self._counts[place], is_own and rank())))
-            self._sites[site] = _with_own_generator(library, name, original, seed)
-        return self._sites[site]
+            site = sites.site_to_repeat(original) or Site(library, name, original, seed)
+            sites.by_position[position] = site
+        sites.on_draw(site)
+        return site.draw
 
-    def on_state_function(self, library: str, name: str, state: Any) -> None:
+    def on_state_function(self, library: str, name: str, state: Any, caller: FrameType) -> None:
         """Called when the stream has seeded a global generator, or has saved or restored this state."""
+        sites = self._libraries[library]
         if name in _SAVING:
-            if library not in self._seeded:
-                self._saved[library] = state
-        elif name in _SEEDING or state is not self._saved.get(library):
-            self._seeded.add(library)
-        elif library in self._seeded or library not in self._drawn_after_saving:
-            # There are no draws to repeat. Any seed was a temporary one, as in `torch.random.fork_rng`.
-            self._seeded.discard(library)
-            del self._saved[library]
+            sites.on_save(state, (id(caller.f_code), caller.f_lasti))
+        elif name in _RESTORING:
+            sites.on_restore(state)
+        else:
+            sites.is_seeded = True
 
 
 def activate(draws: SplitDraws | None) -> SplitDraws | None:
@@ -152,51 +143,7 @@ def _replacement(library: str, name: str, original: Function) -> Function:
         result = original(*args, **kwargs)
         if (draws := _readers.get(threading.get_ident())) is not None:
             given = next(iter([*args, *kwargs.values()]), None)
-            draws.on_state_function(library, name, result if name in _SAVING else given)
+            draws.on_state_function(library, name, result if name in _SAVING else given, sys._getframe(1))
         return result
 
     return functools.wraps(original)(use_state if name in _STATE_FUNCTIONS else draw)
-
-
-def _with_own_generator(library: str, name: str, original: Function, seed: int) -> Function:
-    if library == "torch":
-        return _TorchDraw(original, seed % (1 << 63))
-    generator = random.Random(seed) if library == "python" else np.random.RandomState(np.random.MT19937(seed))
-    method: Function = getattr(generator, name)
-    return method
-
-
-class _TorchDraw:
-    """A function of PyTorch, with a stand-in for the global generator of each device."""
-
-    def __init__(self, function: Function, seed: int) -> None:
-        self._function, self._seed, self._cpu = function, seed, torch.Generator("cpu").manual_seed(seed)
-        self._gpus: dict[str, Any] = {}
-        self._takes_generator = True
-
-    def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        if kwargs.get("generator") is not None:
-            return self._function(*args, **kwargs)
-        if self._takes_generator:
-            try:
-                return self._function(*args, **kwargs | {"generator": self._cpu})
-            except (TypeError, RuntimeError):
-                # The function has no such argument, or it draws on a GPU. Any other error recurs below.
-                self._takes_generator = False
-        return self._call_with_swapped_states(*args, **kwargs)
-
-    def _call_with_swapped_states(self, /, *args: Any, **kwargs: Any) -> Any:
-        cpu, gpus = torch.default_generator.get_state(), _random.capture_gpus()
-        torch.default_generator.set_state(self._cpu.get_state())
-        if self._gpus:
-            _random.restore_gpus(self._gpus)
-        elif gpus:
-            _random.seed_gpus(self._seed)
-        try:
-            return self._function(*args, **kwargs)
-        finally:
-            self._cpu.set_state(torch.default_generator.get_state())
-            torch.default_generator.set_state(cpu)
-            if gpus:
-                self._gpus = _random.capture_gpus()
-                _random.restore_gpus(gpus)
