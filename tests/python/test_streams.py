@@ -266,6 +266,15 @@ if os.path.exists("killed"):
     assert ("[resumed-order]" in workspace.train(script, "--workers 2 --mode async").stderr) == is_upgraded
 
 
+@pytest.mark.ci
+@pytest.mark.parametrize("order", ["range(48)", "random.sample(range(48), 48)"])
+def test_persistent_processes_that_restart_report_only_an_order_that_can_change(workspace, order):
+    stream = f"Stream(lambda: ({{'id': i}} for i in {order}[rank::2]))"
+    script = SCRIPT.format(setup=GENERATORS + NO_PARTITION + KILLED + PROCESSES, datasets=stream)
+    errors = workspace.train(script, "--workers 2 --mode async").stderr
+    assert ("[resumed-order]" in errors) == ("random" in order)
+
+
 def test_a_stream_draws_new_numbers_in_each_epoch_although_the_model_draws_too(workspace):
     setup = "torch.nn.modules.module.register_module_forward_hook(lambda *call: call[2] * torch.rand(()))"
     draws = "np.random.randint(10**6, size=48)", "torch.randint(10**6, [48])"

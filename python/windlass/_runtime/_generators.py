@@ -16,6 +16,7 @@ from typing import Any
 
 import numpy as np
 
+from .._errors import diagnostic
 from .._state import _random
 from .._state._own_generators import (
     digest,
@@ -52,9 +53,8 @@ class Generators:
         self._shared = generators_in(named + sequences)
         self._all = reachable(self._functions, through_containers=True)
         if (kind := getattr(sys.modules.get("keras.random"), "SeedGenerator", None)) is not None:
-            for generator in {
-                value for value in gc.get_objects() if type(value) is kind
-            } - self._keras.keys():
+            found = {value for value in gc.get_objects() if type(value) is kind}
+            for generator in found - self._keras.keys():
                 # One that was created during tracing cannot be read. Each backend has its own error.
                 with contextlib.suppress(Exception):
                     self._keras[generator] = abs(int(generator.state.numpy()[0]))
@@ -78,11 +78,14 @@ class Generators:
     @contextlib.contextmanager
     def recording_draws(self) -> Iterator[None]:
         """Records the first state of each generator that the block draws from, to compare between workers."""
-        before = [(_state(generator), _torch_seed(generator)) for generator in self._all]
+        before = []
+        with diagnostic():
+            before = [(generator, _state(generator), _torch_seed(generator)) for generator in self._all]
         yield
-        for generator, (state, seed) in zip(self._all, before, strict=True):
-            if _state(generator) != state and _torch_seed(generator) == seed:
-                _agreement.record("draws", state, type(generator).__module__.partition(".")[0])
+        with diagnostic():
+            for generator, state, seed in before:
+                if _state(generator) != state and _torch_seed(generator) == seed:
+                    _agreement.record("draws", state, type(generator).__module__.partition(".")[0])
 
 
 def _state(generator: Any) -> str:

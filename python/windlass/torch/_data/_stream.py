@@ -10,6 +10,7 @@ import contextlib
 import functools
 import itertools
 import json
+import zlib
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -51,6 +52,8 @@ class Stream:
         self._is_identical = False
         # The fingerprints of later batches, by epoch and position.
         self._samples: dict[str, Fingerprint] = {}
+        # A checksum of the first batch that this process has read.
+        self._first_checksum: int | None = None
         # Whether this worker has resumed with other random numbers than it had.
         self._may_be_reordered = False
         # The numbers of an iterator, which continues where its previous epoch has ended.
@@ -85,9 +88,7 @@ class Stream:
             first = list(itertools.islice(rest, 1))
         numbers.end_first_batch()
         if self._is_common is None:
-            self._is_common = self._compare(
-                _fingerprint.of_batch(first), strategy, epoch, _hold_the_same_draws
-            )
+            self._is_common = self._compare(_fingerprint_of(first), strategy, epoch, _hold_the_same_draws)
         if self._is_common is False:
             self._check_order(numbers)
             return _whole_stream(first, rest, numbers)
@@ -110,7 +111,7 @@ class Stream:
 
     def is_first_batch_common(self, batch: Any, strategy: Strategy, epoch: int) -> bool:
         """Whether the other workers are known to have drawn this first batch too."""
-        return bool(self._compare(_fingerprint.of_batch([batch]), strategy, epoch, _hold_the_same_draws))
+        return bool(self._compare(_fingerprint_of([batch]), strategy, epoch, _hold_the_same_draws))
 
     def _check_order(self, numbers: StreamRandom) -> None:
         if self._may_be_reordered and self._is_random(numbers):
@@ -170,7 +171,7 @@ class Stream:
             numbers.finish()
 
     def _compare_first(self, batches: list[Any], strategy: Strategy, epoch: int) -> None:
-        own = _fingerprint.of_batch(batches)
+        own = _fingerprint_of(batches)
         if batches and not own:
             warn(
                 "unchecked-stream",
@@ -205,9 +206,7 @@ class Stream:
         """The worker that gets to a batch last notices a difference, and the others at their next post."""
         if not (self._is_common and self._is_identical):
             return
-        self._samples = dict(
-            [*self._samples.items(), (place, _fingerprint.of_batch(batches))][-_SAMPLES_MAX:]
-        )
+        self._samples = dict([*self._samples.items(), (place, _fingerprint_of(batches))][-_SAMPLES_MAX:])
         posted = _post(strategy, f"later batches of stream {self._number}", self._samples)
         columns = ([samples[place] for samples in posted if place in samples] for place in self._samples)
         if not all(map(_are_alike, columns)):
@@ -223,25 +222,27 @@ class Stream:
         """A restarted worker may be in another epoch than the others, and could not compare again."""
         file = strategy.launcher.directory / f"worker-{rank()}.stream-{self._number}.json"
         if not isinstance(strategy, Average):
+            result = {
+                "is_common": is_common,
+                "is_identical": self._is_identical,
+                "first": self._first_checksum,
+            }
             with contextlib.suppress(OSError):
-                write_atomically(
-                    file,
-                    json.dumps(
-                        {"format": _FORMAT, "is_common": is_common, "is_identical": self._is_identical}
-                    ).encode(),
-                )
+                write_atomically(file, json.dumps({"format": _FORMAT, **result}).encode())
         return is_common
 
     def _compare_without_collectives(
         self, own: Fingerprint, strategy: Strategy, epoch: int, test: _Test
     ) -> bool | None:
         link, board = strategy.launcher, Board(strategy.connection)
+        self._first_checksum = zlib.crc32(json.dumps(own).encode())
         if saved := list(link.directory.glob(f"worker-*.stream-{self._number}.json")):
             results = [json.loads(file.read_text()) for file in saved]
             self._is_identical = all(result.get("is_identical") for result in results)
             is_older = any(result.get("format", 1) < _FORMAT for result in results)
             is_persistent = link.restarts and epoch and getattr(self._iterable, "persistent_workers", False)
-            self._may_be_reordered = bool(is_older or is_persistent)
+            is_repeated = any(result.get("first") == self._first_checksum for result in results)
+            self._may_be_reordered = bool(is_older or is_persistent and not is_repeated)
             return self._save(strategy, all(result["is_common"] for result in results))
         # A worker that has not been selected for a round has not begun to read.
         waits = self._posted is None and (link.mode != "fedavg" or link.is_lockstep)
@@ -260,6 +261,14 @@ def _hint() -> str:
         f"if the script splits the stream, {remedy}, or else draws after the split can upset a shuffle "
         "before it, which loses examples; if it does not, sort its files, and seed nothing in it by rank"
     )
+
+
+def _fingerprint_of(batches: list[Any]) -> Fingerprint:
+    """A batch that cannot be inspected has an empty fingerprint."""
+    own: Fingerprint = []
+    with diagnostic():
+        own = _fingerprint.of_batch(batches)
+    return own
 
 
 def _are_alike(batches: list[Fingerprint]) -> bool:
