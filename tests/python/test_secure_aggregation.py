@@ -69,20 +69,29 @@ def kill_script(site, how=signal.SIGKILL):
 
 @on_linux
 @pytest.mark.ci
-def test_the_model_is_that_of_fedavg_and_the_server_never_has_an_update(study):
-    server = start_stepped(study, 4, "--rounds 5 --shards-per-server 2")
+def test_the_server_never_has_an_update(study):
+    server = start_stepped(study, 3, "--rounds 1 --shards-per-server 2")
+    for site, flags in enumerate([f"{SECURE} --via tcp", SECURE, ""]):
+        study.site(site, flags=flags)
+    server.run_to("unmasking")
+    # The study cannot continue, because on a busy machine its connections time out during the search.
+    assert exposed_sites(study, 3, server.log) == set()
+
+
+@pytest.mark.ci
+def test_the_model_is_that_of_fedavg(study):
+    server = study.start(range(4), f"{SECURE} --rounds 5 --shards-per-server 2")
     study.invite("s4")
     sites = [
-        study.site(0, flags=f"{SECURE} --via tcp"),
+        study.site(0, "--hold 0", f"{SECURE} --via tcp"),
         study.site(1, "--scale 1e4 --scaled 1", SECURE),
         study.site(2, "--scale nan --scaled 2 --scaled 3"),
         study.site(3, "--scale 1e12 --scaled 3"),
         study.site(4, flags=f"{SECURE} --validate-only"),
     ]
-    server.run_to("unmasking")
-    assert exposed_sites(study, 4, server.log) == set()
-    server.finish()
-    finish(*sites)
+    server.until(lambda: "s4: joined" in server.output)
+    study.release(0)
+    finish(*sites, server)
     # Without secure aggregation, NaN would lower the quorum of the fourth round to two.
     assert_is_fedavg(study, [[0, 1, 2, 3], [0, 2, 3], [0, 1, 3], [], [0, 1, 2, 3]])
     assert all(np.log2(norm).is_integer() for norm in reported_norms(study))

@@ -157,7 +157,16 @@ def test_a_late_site_with_hard_cases_neither_decides_the_best_model_nor_bends_th
     study.server.until((study.path / "candidates/round-1.safetensors").exists)
     hard = study.join("hard", "--", *COUNT, 2, 0.6, 0.6, 0.6, 0.6, 0.6)
     hard.until(lambda: "at 2" in hard.output)
-    server = study.restart()
+    study.server.kill()
+    study.server.wait()
+    earlier = len(study.events("sites"))
+    server = study.serve(is_new=False)
+
+    def presences():
+        return [[site["presence"] for site in event["sites"]] for event in study.events("sites")[earlier:]]
+
+    # The server waits for the late site only once it has heard from it. The other one is a quorum.
+    server.until(lambda: ["training", "training"] in presences())
     (study.workspace.path / "go").touch()
     finish(easy, hard, server)
     assert [round_of(study, member, "best") for member in ("study", "easy", "hard")] == [3] * 3
