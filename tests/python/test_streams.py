@@ -154,7 +154,7 @@ def test_sorting_by_noise_loses_no_examples(workspace):
     assert_complete(train(workspace, stream, setup=GENERATORS + NOISY.format(shuffle="[]") + NO_PARTITION)[0])
 
 
-def test_workers_add_the_same_noise_unless_it_is_seeded_by_rank_or_is_an_augmentation(workspace):
+def test_workers_add_the_same_noise_unless_it_is_seeded_by_rank(workspace):
     setup = (
         GENERATORS
         + NO_PARTITION
@@ -175,8 +175,8 @@ def noisy(noise, seed=int):
     ]
     epochs, _ = train(workspace, ", ".join(f"Stream(lambda: noisy({n}))" for n in noises), setup=setup)
     distinct = [len({round(value % 1, 10) for value in epoch}) for epoch in epochs]
-    # The augmentations of the first batch are the same.
-    assert distinct[::2] == distinct[1::2] == [24, 24, 48, 48, 44]
+    # An augmentation is no exception, because a filter before the split may depend on it.
+    assert distinct[::2] == distinct[1::2] == [24, 24, 48, 48, 24]
 
 
 def test_a_split_stream_can_repeat_its_draws_for_an_image_and_its_mask(workspace):

@@ -26,26 +26,25 @@ def install() -> None:
 def _start(start: Callable[..., None], iterator: Any, loader: DataLoader[Any]) -> None:
     # A dataset that refers to a function cannot be pickled while that function is replaced.
     draws = _split_draws.activate(None)
-    functions = loader.worker_init_fn, loader.collate_fn
+    initialize = loader.worker_init_fn
     try:
         if (entropy := _entropy.current()) is not None:
             process = _LoaderProcess(loader, entropy, is_split=draws is not None)
-            loader.worker_init_fn, loader.collate_fn = process.initialize, process.collate
+            loader.worker_init_fn = process.initialize
         if (loader.multiprocessing_context or multiprocessing).get_start_method() == "forkserver":
             loader.worker_init_fn = functools.partial(exit_with_script, loader.worker_init_fn)
         start(iterator, loader)
     finally:
-        loader.worker_init_fn, loader.collate_fn = functions
+        loader.worker_init_fn = initialize
         _split_draws.activate(draws)
 
 
 class _LoaderProcess:
-    """Wraps the functions that a loader calls in each of its processes, which gets a copy of this object."""
+    """Wraps a loader's `worker_init_fn`. Each of its processes gets a copy of this object."""
 
     def __init__(self, loader: DataLoader[Any], entropy: random.Random, is_split: bool) -> None:
         self._initialize, self._collate = loader.worker_init_fn, loader.collate_fn
         self._entropy, self._is_split = entropy, is_split
-        self._draws: SplitDraws | None = None
         self._unseeded = [own if _entropy.is_unseeded(own) else None for own in self._generators(loader)]
 
     def _generators(self, owner: Any) -> list[Any]:
@@ -60,8 +59,8 @@ class _LoaderProcess:
             self._initialize(worker_id)
         if self._is_split:
             info: Any = get_worker_info()
-            self._draws = SplitDraws(info.seed, seeded=_random.changed(before, _random.capture_host()))
-            _split_draws.activate(self._draws)
+            draws = SplitDraws(info.seed, seeded=_random.changed(before, _random.capture_host()))
+            _split_draws.activate(draws)
 
     def _seed_module_variables(self) -> None:
         """A process that is not forked imports the script again, which creates its generators again."""
@@ -72,10 +71,3 @@ class _LoaderProcess:
                 _own_generators.set_state(
                     own, _own_generators.seeded_state(own, _entropy.common_bits(128) or 0)
                 )
-
-    def collate(self, examples: Any) -> Any:
-        """Called for each batch."""
-        batch = self._collate(examples)
-        if self._draws is not None:
-            self._draws.end_first_batch()
-        return batch

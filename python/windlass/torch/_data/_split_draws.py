@@ -10,7 +10,7 @@ import functools
 import random
 import sys
 import threading
-from collections.abc import Collection, Hashable
+from collections.abc import Collection
 from types import FrameType
 from typing import Any
 
@@ -18,7 +18,6 @@ import numpy as np
 import torch
 from torch.nn import functional
 
-from ..._runtime._launcher import rank
 from ..._state import _own_generators
 from ._call_sites import CallSites, Function, Site
 
@@ -28,8 +27,6 @@ _RESTORING = {"setstate", "set_state", "set_rng_state"}
 _STATE_FUNCTIONS = _SEEDING | _SAVING | _RESTORING
 _TORCH_DRAWS = {"rand", "randn", "randint", "randperm", "normal", "bernoulli", "multinomial", "poisson"}
 _TORCH_DRAWS |= {"binomial", "rand_like", "randn_like", "randint_like", "dropout"}
-# The transforms of these packages never decide an order, so each worker gets its own numbers for them.
-_AUGMENTATION_PACKAGES = {"torchvision", "torchaudio", "albumentations", "kornia"}
 
 # Each module whose functions are replaced, with its library and their names.
 _MODULES = [
@@ -57,22 +54,13 @@ class SplitDraws:
     def __init__(self, key: int, seeded: Collection[str] = ()) -> None:
         self._key = key
         self._libraries = {library: CallSites(library in seeded) for _, library, _ in _MODULES}
-        self._augmentations: list[tuple[CallSites, Hashable]] = []
         # The number of call sites so far, for each pair of a calling and a called function.
         self._counts = collections.Counter[tuple[str, str, str]]()
-        self._is_first_batch = True
 
     @property
     def has_drawn(self) -> bool:
         """Whether any call site has a generator."""
         return bool(self._counts)
-
-    def end_first_batch(self) -> None:
-        """Lets augmentations differ. Earlier, they would have hidden that the workers read the same data."""
-        self._is_first_batch = False
-        while self._augmentations:
-            sites, position = self._augmentations.pop()
-            del sites.by_position[position]
 
     def function_for(self, library: str, name: str, original: Function, caller: FrameType) -> Function:
         """Returns what to call in place of a function that draws."""
@@ -81,14 +69,10 @@ class SplitDraws:
             return original
         position = id(caller.f_code), caller.f_lasti, original
         if (site := sites.by_position.get(position)) is None:
-            is_own = str(caller.f_globals.get("__name__")).partition(".")[0] in _AUGMENTATION_PACKAGES
-            if is_own and self._is_first_batch:
-                is_own = False
-                self._augmentations.append((sites, position))
             # The seed does not depend on positions in the source, which any edit would change.
             place = caller.f_code.co_qualname, library, name
             self._counts[place] += 1
-            seed = _own_generators.digest(repr((self._key, place, self._counts[place], is_own and rank())))
+            seed = _own_generators.digest(repr((self._key, place, self._counts[place])))
             site = sites.site_to_repeat(original) or Site(library, name, original, seed)
             sites.by_position[position] = site
         sites.on_draw(site)

@@ -86,7 +86,6 @@ class Stream:
         with numbers.in_use():
             rest = read()
             first = list(itertools.islice(rest, 1))
-        numbers.end_first_batch()
         if self._is_common is None:
             self._is_common = self._compare(_fingerprint_of(first), strategy, epoch, _hold_the_same_draws)
         if self._is_common is False:
@@ -177,7 +176,7 @@ class Stream:
                 "unchecked-stream",
                 f"Windlass cannot look into a batch of type {type(batches[0]).__name__}, so it assumes that "
                 "all workers read the same stream, and gives each every n-th batch",
-                hint=_hint(),
+                hint="make each batch a tensor, or a tuple or dict of tensors",
             )
         self._is_common = self._compare(own, strategy, epoch, self._begin_alike)
         if self._is_common is False:
@@ -215,7 +214,9 @@ class Stream:
                 "different-streams",
                 "the workers' streams begin alike but then differ, so examples have been skipped; from here "
                 "on, each worker trains on all of its own stream",
-                hint=_hint(),
+                hint=if_script_joins(
+                    _hint(), otherwise="give the workers the same stream, or no common batch"
+                ),
             )
 
     def _save(self, strategy: Strategy, is_common: bool) -> bool:
@@ -256,10 +257,14 @@ class Stream:
 
 
 def _hint() -> str:
-    remedy = if_script_joins("pass partition=False", otherwise="shuffle with random.Random(epoch)")
+    remedy = if_script_joins(
+        "pass partition=False, or else draws after the split can upset a shuffle before it",
+        otherwise="this is expected, and WINDLASS_IGNORE_WARNINGS can silence it",
+    )
+    splitter = if_script_joins("windlass.rank()", otherwise="rank")
     return (
-        f"if the script splits the stream, {remedy}, or else draws after the split can upset a shuffle "
-        "before it, which loses examples; if it does not, sort its files, and seed nothing in it by rank"
+        f"if the script splits the stream by {splitter}, {remedy}; "
+        "if it does not, sort its files, and give its shuffles the same seed on all workers"
     )
 
 

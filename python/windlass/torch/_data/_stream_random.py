@@ -90,11 +90,6 @@ class StreamRandom:
             _entropy.activate(outer_entropy)
             _split_draws.activate(outer_draws)
 
-    def end_first_batch(self) -> None:
-        """Called after the batch that the workers compare."""
-        if self._draws is not None:
-            self._draws.end_first_batch()
-
     def _capture(self) -> dict[str, Any]:
         self._globals.swap()
         state = _random.capture_all()
