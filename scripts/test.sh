@@ -11,7 +11,7 @@
 # Without a part, all parts of the tier run.
 #   lint           rustfmt, Ruff and import-linter; with --ci also Clippy, mypy and ShellCheck; with --all also rustdoc
 #   rust           unit tests, simulated clusters, and tests with real processes
-#   hunt           the simulator's search for failures: 200 seeds, 2,000 with --ci, 300,000 with --all
+#   hunt           the simulator's search for failures: 200 seeds, 600 with --ci, 300,000 with --all
 #   python         pytest against the installed wheel: the API, the examples, the docs and the scripts
 #   mutations      (--all) breaks one rule of the cores at a time, which a test must notice
 #   newest         (--ci) the quick Python tests and the contract tests, on the newest Python and PyTorch

@@ -1,11 +1,17 @@
 # The parts `python`, `newest`, `sweeps`, `pytorch` and `upgrade` of scripts/test.sh.
 # shellcheck shell=bash
 
-# install_wheel ENVIRONMENT: packages the programs that are already built, and installs the wheel.
+# install_wheel ENVIRONMENT: packages the programs that are already built, and installs the wheel. Compressing them
+# takes half a minute, so environments share the wheel of the same programs.
 install_wheel() {
+    local built="$scratch/wheels/$WINDLASS_BIN"
+    if [ ! -e "$built.done" ]; then
+        mkdir -p "$built"
+        WINDLASS_BUILD_PREBUILT="$WINDLASS_BIN" "$target/$1/bin/python" -m hatchling build --target wheel --directory "$built"
+        : >"$built.done"
+    fi
     rm -rf "$target/$1/wheel"
-    WINDLASS_BUILD_PREBUILT="$WINDLASS_BIN" \
-        "$target/$1/bin/python" -m hatchling build --target wheel --directory "$target/$1/wheel"
+    cp -R "$built" "$target/$1/wheel"
     pip_install "$1" --force-reinstall --no-deps "$target/$1"/wheel/*.whl
 }
 

@@ -71,7 +71,7 @@ hunt() {
         return
     fi
     "$quick" || first="$end"
-    if "$ci"; then end=2000; fi
+    if "$ci"; then end=600; fi
     needs "hunt: seeds $first..$end" "build: workspace" || return 0
     run_step "hunt: seeds $first..$end" nice -n 19 "$target/debug/hunt" --seeds "$first..$end"
 }

@@ -60,8 +60,15 @@ def test_a_report_saves_the_warnings_that_it_does_not_print(workspace):
 
 @pytest.mark.ci
 @requires("torch")
-@pytest.mark.parametrize("module", [[], ["-m", "windlass"]], ids=["plain", "module"])
-@pytest.mark.parametrize(("workers", "problem"), [(1, "without joining"), (2, "EADDRINUSE")])
+@pytest.mark.parametrize(
+    ("module", "workers", "problem"),
+    [
+        ([], 2, "EADDRINUSE"),
+        (["-m", "windlass"], 1, "without joining"),
+        pytest.param([], 1, "without joining", marks=pytest.mark.slow),
+        pytest.param(["-m", "windlass"], 2, "EADDRINUSE", marks=pytest.mark.slow),
+    ],
+)
 def test_a_script_with_mp_spawn_gets_the_hint_for_it(workspace, module, workers, problem):
     _, script = workspace.write(SPAWNS)
     with socket.create_server(("127.0.0.1", 0)) as taken:

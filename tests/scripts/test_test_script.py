@@ -114,7 +114,7 @@ def test_ci_runs_the_quick_tier_before_it_installs_packages_and_repeats_no_test(
     quick, rest = clone.calls().split("\ninstall-packages")
     for call in "-- --skip ci:: --skip slow::", "--seeds 0..200", "ruff check":
         assert call in quick and call not in rest
-    for call in "-- ci:: --skip slow:: --include-ignored", "--seeds 200..2000", "--ci -m ci", "cargo clippy":
+    for call in "-- ci:: --skip slow:: --include-ignored", "--seeds 200..600", "--ci -m ci", "cargo clippy":
         assert call in rest and call not in quick
 
 

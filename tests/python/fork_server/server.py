@@ -33,6 +33,7 @@ def accept(path):
         listener.listen(64)
         # Collections in the scripts then skip PyTorch's objects, and do not copy their pages.
         gc.freeze()
+        gc.enable()
         print("ready", flush=True)
         while sys.stdin not in select.select([listener, sys.stdin], [], [])[0]:
             client, _ = listener.accept()
@@ -109,6 +110,8 @@ def skip_finalization(has_succeeded):
 def main():
     # The first handler runs last.
     atexit.register(skip_finalization, has_succeeded := threading.Event())
+    # Collecting garbage would only slow down the imports.
+    gc.disable()
     # Every optimizer imports Dynamo.
     for module in "torch._dynamo", *sys.argv[2:]:
         importlib.import_module(module)
