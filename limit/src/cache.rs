@@ -29,11 +29,13 @@ pub fn cache_path() -> Option<PathBuf> {
     Some(cache.join("windlass").join("limits.json"))
 }
 
-/// Builds a key from the model, the data, the cluster, the optimizer and the codecs. Modes share an entry.
+/// Builds a key from the model, the data, the cluster, the optimizer, the codecs and the transport.
+/// Modes share an entry.
 fn cache_key(plan: &Plan, cores: usize) -> String {
     let (cluster, training, codecs) = (&plan.cluster, &plan.training, &plan.codecs);
+    let transport = if plan.uses_shared_memory() { "shared memory" } else { "QUIC" };
     format!(
-        "{} of data {} with noise {}, batch {}, {} workers of {} threads, {} shards, {}, {} up, {} down, {cores} cores",
+        "{} of data {} with noise {}, batch {}, {} workers of {} threads, {} shards, {}, {} up, {} down, {cores} cores, {transport}",
         plan.model.name,
         plan.data.fingerprint,
         plan.clients.feature_noise,

@@ -1,7 +1,7 @@
 //! Measures the minimum CPU cost of a push.
 //!
 //! `measure` times three stages separately and returns them as `PushCpuCosts`: computing the gradient,
-//! transferring the bytes over plain QUIC, and running the codecs and the update.
+//! transferring the bytes over the run's transport, and running the codecs and the update.
 //! `measure_combined_throughput` runs the stages together, and `links_pushes_per_s` computes the limit that
 //! emulated links impose.
 
@@ -9,17 +9,16 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use windlass_common::codec::Codec;
-use windlass_common::ids::{ServerId, WorkerId};
 use windlass_common::kernels::floats::AlignedFloats;
 use windlass_common::layout::Layout;
 use windlass_common::plan::{Mode, Plan};
 use windlass_common::records::PushCpuCosts;
-use windlass_transport::{Role, RunAuthority};
 use windlass_worker::should_stream_push;
 
-use crate::bare::{self, PayloadSizes};
 use crate::gradient::{ComputedGradient, GradientWorkload, SampleBatches, threads};
+use crate::timing::measure_concurrently;
 use crate::update::{Stores, UpdateWorkload, changed_pull_bytes};
+use crate::wire::{EchoServer, PayloadSizes};
 
 /// Returns the pushes per second that the plan's emulated links allow, if it has any. Each push sends `up`
 /// bytes and pulls `down` bytes, and the links are full duplex.
@@ -88,7 +87,7 @@ pub fn dense_wire_s(plan: &Plan) -> anyhow::Result<f64> {
 
 /// Measures the pushes per second when each worker runs all stages of a push in sequence.
 ///
-/// The stages are the gradient, the transfer over plain QUIC, and the codecs with an update of the shared
+/// The stages are the gradient, the transfer over the run's transport, and the codecs with an update of the shared
 /// parameters. There are as many workers as the cores can support, and each has a dedicated server thread.
 /// Unlike the limit derived from [`PushCpuCosts`], the result includes effects of a real run: the stages
 /// share CPU caches, parameters move between cores, and threads wait for each other.
@@ -105,19 +104,14 @@ pub fn measure_combined_throughput(plan: &Plan, cores: usize) -> anyhow::Result<
         .run_once(&sample_gradient, &parameters)?;
     let payload =
         without_unchanged_parameters(PayloadSizes { up, down }, plan, &layout, &parameters, &examples)?;
-    let authority = RunAuthority::new("limit")?;
-    let identities = (0..workers as u32).map(|w| authority.issue(Role::Worker(WorkerId(w))));
-    let identities = identities.collect::<Result<Vec<_>, _>>()?;
-    let server = authority.issue(Role::Server(ServerId(0)))?;
-    let servers = bare::serve(&server, &windlass_ps::limits(), payload, workers)?;
+    let server = EchoServer::start(plan, payload, workers)?;
     let stores = Stores::new(plan, &layout)?;
     let run = |repetitions| {
-        bare::measure_concurrently(workers, repetitions, |worker| {
+        measure_concurrently(workers, repetitions, |worker| {
             let (mut computing, mut computed) =
                 (GradientWorkload::new(plan, &examples)?, ComputedGradient::new(plan, &layout)?);
             let mut applying = UpdateWorkload::new(plan, &layout, &parameters, stores.clone())?;
-            let server = servers[worker % servers.len()];
-            let mut client = bare::Client::connect(server, &identities[worker], payload)?;
+            let mut client = server.connect(worker)?;
             let parameters = &parameters;
             Ok(move || {
                 computing.compute_and_encode(parameters, &mut computed);
@@ -144,7 +138,7 @@ fn measure_gradient(
     computing.compute_and_encode(parameters, &mut sample_gradient);
     let repetitions = repetitions_for(started.elapsed());
     let workers = (cores / threads(plan).get()).max(1);
-    let took = bare::measure_concurrently(workers, repetitions, |_| {
+    let took = measure_concurrently(workers, repetitions, |_| {
         let (mut computing, mut computed) =
             (GradientWorkload::new(plan, examples)?, ComputedGradient::new(plan, layout)?);
         Ok(move || {
@@ -187,24 +181,26 @@ fn measure_codecs_and_update(
     let started = Instant::now();
     let [up, down] = applying.run_once(computed, parameters)?;
     let repetitions = repetitions_for(started.elapsed());
-    let took = bare::measure_concurrently(cores, repetitions, |_| {
+    let took = measure_concurrently(cores, repetitions, |_| {
         let mut applying = UpdateWorkload::new(plan, layout, parameters, Stores::new(plan, layout)?)?;
         Ok(move || applying.run_once(computed, parameters).map(drop))
     })?;
     Ok((took.core_seconds(), PayloadSizes { up, down }))
 }
 
-/// Returns the CPU seconds per exchange of this payload over plain QUIC, with as many concurrent clients as
+/// Returns the CPU seconds per exchange of this payload over the run's transport, with as many concurrent clients as
 /// the plan has workers.
 fn measure_wire(plan: &Plan, payload: PayloadSizes) -> anyhow::Result<f64> {
-    let authority = RunAuthority::new("limit")?;
-    let workers = (0..plan.cluster.workers).map(|w| authority.issue(Role::Worker(WorkerId(w))));
-    let workers = workers.collect::<Result<Vec<_>, _>>()?;
-    let server = authority.issue(Role::Server(ServerId(0)))?;
-    let servers = bare::serve(&server, &windlass_ps::limits(), payload, workers.len())?;
-    let probe = bare::exchange(&servers, &workers[..1], payload, 20)?;
+    let workers = plan.cluster.workers as usize;
+    let server = EchoServer::start(plan, payload, workers)?;
+    let exchange = |clients, repetitions| {
+        measure_concurrently(clients, repetitions, |index| {
+            server.connect(index).map(|mut client| move || client.exchange())
+        })
+    };
+    let probe = exchange(1, 20)?;
     let repetitions = repetitions_for(probe.wall / 20) / u64::from(plan.cluster.workers).max(1);
-    let took = bare::exchange(&servers, &workers, payload, repetitions.max(REPETITIONS_RANGE.0 as u64));
+    let took = exchange(workers, repetitions.max(REPETITIONS_RANGE.0 as u64));
     Ok(took.context("could not exchange data over loopback")?.core_seconds())
 }
 

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use clap::Parser;
+use windlass_benches::bare;
 use windlass_benches::machine::{CpuTicks, median, print_steal_since, spread};
 use windlass_benches::setting::{Identities, fill, plan, serve};
-use windlass_limit::bare::{self, ExchangeTimes, PayloadSizes};
+use windlass_limit::{ExchangeTimes, PayloadSizes, measure_concurrently};
 use windlass_worker::client::{BlockingClient, JoinOptions, Timeouts};
 
 /// Measures push-pull over QUIC beside bare quinn, interleaved.
@@ -67,7 +68,7 @@ fn windlass(flags: &Flags, clients: u32) -> anyhow::Result<ExchangeTimes> {
     let pushes = u64::from(clients) * (flags.exchanges + 10_000);
     let address = serve(plan(&flags.model, clients, pushes)?, identities.server, directory.path())?;
     let identities: Vec<_> = identities.workers.into_iter().map(|i| std::sync::Mutex::new(Some(i))).collect();
-    bare::measure_concurrently(clients as usize, flags.exchanges, |client| {
+    measure_concurrently(clients as usize, flags.exchanges, |client| {
         let identity = identities[client].lock().ok().and_then(|mut i| i.take());
         let identity = identity.ok_or_else(|| anyhow::anyhow!("each client is prepared once"))?;
         let coordinator = address.to_string();

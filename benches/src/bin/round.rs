@@ -7,7 +7,7 @@ use windlass_benches::training::Program;
 use windlass_common::ids::ClientId;
 use windlass_common::layout::Layout;
 use windlass_common::plan::LocalWork;
-use windlass_limit::bare::measure_concurrently;
+use windlass_limit::measure_concurrently;
 use windlass_worker::data::{PartitionedDataset, evaluate_model, load, partition_iid};
 use windlass_worker::emulation::Emulation;
 use windlass_worker::federated::LocalTraining;

@@ -177,7 +177,7 @@ pub(crate) struct PlanFlags {
 pub(crate) enum BenchCommand {
     /// Measure this machine's peak training throughput
     ///
-    /// Measures the CPU time of one push for the given settings: the gradient, its bytes over bare QUIC, the
+    /// Measures the CPU time of one push for the given settings: the gradient, its transfer, the
     /// codecs and the update. The result is cached, and later runs with the same settings report their
     /// throughput as a fraction of this limit.
     Machine(Box<SourceFlags>),

@@ -325,7 +325,7 @@ pub struct ThroughputLimit {
 pub struct PushCpuCosts {
     /// Computing the gradient, with examples of the plan's data.
     pub gradient_s: f64,
-    /// Exchanging the push and the pulled parameters over bare QUIC, with the endpoints of a run. Bytes that
+    /// Exchanging the push and the pulled parameters over the transport of a run. Bytes that
     /// need not be sent do not count.
     pub wire_s: f64,
     /// Encoding and decoding the push and the pulled parameters, and applying the update.

@@ -32,9 +32,11 @@ fn a_run_says_how_near_it_came_to_what_was_measured() {
     let most = number("/cores") / costs.iter().sum::<f64>();
     assert!((number("/pushes_per_s") / most - 1.0).abs() < 1e-9 && number("/share") > 0.0, "{limit}");
 
-    // Another batch is another limit.
-    let other = windlass(&format!("train --quiet {recipe} --batch-size 32 --run-dir other"));
-    assert!(other.stdout.contains("windlass bench machine"), "{}", other.stdout);
+    // Another batch size or transport has another limit.
+    for flags in ["--batch-size 32 --run-dir other", "--no-shared-memory --run-dir quic"] {
+        let other = windlass(&format!("train --quiet {recipe} {flags}"));
+        assert!(other.stdout.contains("windlass bench machine"), "{}", other.stdout);
+    }
 }
 
 #[test]

@@ -1,51 +1,16 @@
 //! Benchmarks the traffic of pushes and pulls over plain quinn, without the Windlass protocol.
 //!
-//! The payload sizes, endpoint configuration, flow-control windows and MTU are the same as in a run. `serve`
-//! starts the server, `Client` stands in for a worker, and `measure_concurrently` times any operation on
-//! several threads and returns `ExchangeTimes`.
+//! The payload sizes, endpoint configuration, flow-control windows and MTU are the same as in a run.
 
 use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Context;
 use bytes::Bytes;
 use windlass_common::ids::ServerId;
+use windlass_limit::{ExchangeTimes, PayloadSizes, measure_concurrently, resident_buffer};
 use windlass_transport::quic_config::{self, quinn};
 use windlass_transport::{Identity, Limits, Role};
-
-use crate::cpu::cpu_time;
-
-/// The wall-clock and CPU time of a series of push-pull exchanges.
-#[derive(Clone, Copy, Debug)]
-pub struct ExchangeTimes {
-    /// The elapsed wall-clock time.
-    pub wall: Duration,
-    /// The CPU time of this process, which includes both servers and clients.
-    pub cpu: Duration,
-    /// The total number of exchanges over all clients.
-    pub exchanges: u64,
-}
-
-impl ExchangeTimes {
-    /// Returns the total exchanges per second over all clients.
-    pub fn per_second(&self) -> f64 {
-        self.exchanges as f64 / self.wall.as_secs_f64()
-    }
-
-    /// Returns the CPU seconds per exchange, summed over both ends.
-    pub fn core_seconds(&self) -> f64 {
-        self.cpu.as_secs_f64() / self.exchanges as f64
-    }
-}
-
-/// The sizes of a push and of the parameters pulled in reply, in bytes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PayloadSizes {
-    /// The bytes that the worker sends.
-    pub up: usize,
-    /// The bytes that the worker receives.
-    pub down: usize,
-}
 
 /// Starts a server that repeatedly reads a push from each client and replies with a payload the size of a
 /// pull.
@@ -92,12 +57,6 @@ async fn echo(connection: quinn::Connection, payload: PayloadSizes) -> anyhow::R
         receive.read_exact(&mut gradient).await?;
         send.write_chunk(parameters.clone()).await?;
     }
-}
-
-/// Allocates a send buffer that is backed by physical memory, as in a real run. A large zeroed buffer that
-/// was never written maps to a single page, so copying it would be unrealistically fast.
-fn resident_buffer(bytes: usize) -> Bytes {
-    Bytes::from(vec![1; bytes])
 }
 
 /// Runs `exchanges` push-pulls on each of several clients concurrently. Like a worker, each client has its
@@ -162,41 +121,4 @@ impl Client {
             anyhow::Ok(())
         })
     }
-}
-
-/// Times `exchanges` calls of an operation on each of `clients` threads. Each thread gets its operation from
-/// `prepare` and warms it up, and then all threads start together.
-///
-/// # Errors
-/// If any client fails.
-pub fn measure_concurrently<E: FnMut() -> anyhow::Result<()>>(
-    clients: usize,
-    exchanges: u64,
-    prepare: impl Fn(usize) -> anyhow::Result<E> + Sync,
-) -> anyhow::Result<ExchangeTimes> {
-    const WARM_UP: u64 = 50;
-    let ready = std::sync::Barrier::new(clients + 1);
-    std::thread::scope(|scope| {
-        let threads: Vec<_> = (0..clients)
-            .map(|client| {
-                let (prepare, ready) = (&prepare, &ready);
-                scope.spawn(move || -> anyhow::Result<()> {
-                    let prepared = prepare(client).and_then(|mut exchange| {
-                        (0..WARM_UP.min(exchanges)).try_for_each(|_| exchange())?;
-                        Ok(exchange)
-                    });
-                    ready.wait();
-                    let mut exchange = prepared?;
-                    (0..exchanges).try_for_each(|_| exchange())
-                })
-            })
-            .collect();
-        ready.wait();
-        let (start, before) = (Instant::now(), cpu_time());
-        for thread in threads {
-            thread.join().map_err(|_| anyhow::anyhow!("a client panicked"))??;
-        }
-        let (wall, cpu) = (start.elapsed(), cpu_time() - before);
-        Ok(ExchangeTimes { wall, cpu, exchanges: exchanges * clients as u64 })
-    })
 }
