@@ -1,7 +1,8 @@
 //! Hands the pages of a connection's shared memory back and forth between its two processes.
 //!
 //! Each page has an owner word, which is 0 while the page is free and otherwise names a stream. Only the sender sets it,
-//! after it has filled the page, and only the receiver clears it.
+//! after it has filled the page, and only the receiver clears it. The receiver never clears the word of a page that it
+//! has lent out, even if the page's stream has ended.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -69,6 +70,8 @@ pub(crate) struct Window {
     doorbell_notify: tokio::sync::Notify,
     /// The streams that will not be read again, newest first, whose incoming pages may be freed.
     closed_streams: Mutex<VecDeque<PageOwner>>,
+    /// Which incoming pages a `PageLease` refers to.
+    leased: Mutex<[bool; PAGES]>,
     bytes_sent: AtomicU64,
     bytes_received: AtomicU64,
 }
@@ -83,6 +86,7 @@ impl Window {
             write_lock,
             doorbell_notify,
             closed_streams,
+            leased: Mutex::new([false; PAGES]),
             bytes_sent,
             bytes_received,
         })
@@ -157,9 +161,12 @@ impl Window {
         let first = first_page as usize;
         let pages = first..first.checked_add(bytes.div_ceil(PAGE_BYTES))?;
         let words = self.owners(self.incoming()).get(pages.clone())?;
-        if words.is_empty() || words.iter().any(|word| word.load(SeqCst) != owner.0) {
+        let leased = &mut self.leased.lock()[pages.clone()];
+        if words.is_empty() || words.iter().any(|word| word.load(SeqCst) != owner.0) || leased.contains(&true)
+        {
             return None;
         }
+        leased.fill(true);
         self.bytes_received.fetch_add(bytes as u64, Relaxed);
         let start = (self.incoming() * PAGES + first) * PAGE_BYTES;
         Some(Bytes::from_owner(PageLease {
@@ -179,14 +186,15 @@ impl Window {
         self.reclaim();
     }
 
-    /// Frees the pages that were sent on closed streams.
+    /// Frees the pages that were sent on closed streams, except those that are still being read.
     pub(super) fn reclaim(&self) {
         let closed = self.closed_streams.lock();
-        self.free(0..PAGES, |owner| closed.contains(&owner));
+        let leased = self.leased.lock();
+        self.free((0..PAGES).filter(|&page| !leased[page]), |owner| closed.contains(&owner));
     }
 
-    fn free(&self, pages: Range<usize>, is_done: impl Fn(PageOwner) -> bool) {
-        for word in &self.owners(self.incoming())[pages] {
+    fn free(&self, pages: impl Iterator<Item = usize>, is_done: impl Fn(PageOwner) -> bool) {
+        for word in pages.map(|page| &self.owners(self.incoming())[page]) {
             // An error only means that the page's owner is unchanged.
             let _ = word
                 .fetch_update(SeqCst, SeqCst, |owner| (owner != 0 && is_done(PageOwner(owner))).then_some(0));
@@ -237,6 +245,8 @@ impl AsRef<[u8]> for PageLease {
 
 impl Drop for PageLease {
     fn drop(&mut self) {
+        let mut leased = self.window.leased.lock();
+        leased[self.pages.clone()].fill(false);
         self.window.free(self.pages.clone(), |owner| owner == self.owner);
     }
 }
