@@ -72,6 +72,11 @@ def test_each_node_gets_one_server_and_shares_memory_only_with_that(network, wor
         )
 
 
+def test_a_small_model_gets_fewer_servers_than_there_are_nodes(network, workspace):
+    finish(join(network, [0, 1, 2], "run", "--model", "mlp:784-10", "--epochs", "0.05"))
+    assert placement(workspace.path / "run") == (2, [0, 1, 2])
+
+
 @requires("torch")
 @pytest.mark.slow
 def test_sums_match_one_process_and_resume_bitwise_on_other_nodes(network, workspace):
@@ -97,7 +102,8 @@ def test_sums_match_one_process_and_resume_bitwise_on_other_nodes(network, works
 
 
 @requires("torch")
-def test_ddp_scripts_send_one_sum_per_node(network, workspace):
+def test_ddp_scripts_send_one_sum_per_node(network, workspace, monkeypatch):
+    monkeypatch.setenv("WINDLASS_NETWORK_THREADS", "3")
     source = """
     dist.init_process_group("gloo")
     model = DDP(nn.Linear(512, 512, bias=False))

@@ -86,7 +86,7 @@ impl RunConfig {
             Some(_) => {}
         }
         plan.cluster.servers = match plan.aggregator.is_none() {
-            true => self.servers_for(&plan.model.variables),
+            true => self.servers_for(&plan.model.variables, script),
             false => self.specified_servers().unwrap_or(1),
         };
         plan.cluster.shards_per_server =

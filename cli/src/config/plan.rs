@@ -150,7 +150,7 @@ impl RunConfig {
             study: None,
             topology: self.topology(),
             mode,
-            cluster: self.cluster(self.servers_for(&model.variables)),
+            cluster: self.cluster(self.servers_max()),
             clients: federated::clients(self, script),
             log: self.log,
             heterogeneity: federated::heterogeneity(settings),

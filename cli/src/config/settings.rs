@@ -8,6 +8,7 @@ use windlass_common::plan::{
     DecimalSeparator, POLYNOMIAL_EXPONENT, Partition, Plan, SERVERS_MAX, Schema, StalenessScaling, Topology,
 };
 
+use super::model_spec::ModelSpec;
 use super::recommender;
 use super::run_config::RunConfig;
 use crate::args::{DecimalFlag, LearningRate, MembershipFlag, MissingFlag, OrInf};
@@ -20,6 +21,8 @@ const SERVERS: u32 = 2;
 /// The default number of buckets of a large model. Only the first bucket's push and the last one's reply have a link to
 /// themselves, so an exchange takes 9/8 of the time for one direction.
 const BUCKETS: u32 = 8;
+/// With fewer parameters, a further server costs more in messages than it saves in traffic.
+const PARAMETERS_PER_SERVER: u64 = 1 << 15;
 
 impl RunConfig {
     /// The batch size of a worker in modes that push gradients; `None` for `inf`.
@@ -88,15 +91,23 @@ impl RunConfig {
         }
     }
 
-    /// The number of servers for a model. By default, a model that is too small to split gets fewer.
-    pub(crate) fn servers_for(&self, variables: &[Variable]) -> u32 {
+    /// The number of servers for a model. By default, a small model gets fewer.
+    pub(crate) fn servers_for(&self, variables: &[Variable], script: Option<&ModelSpec>) -> u32 {
         let (cluster, default) = (&self.settings.cluster, self.default_servers());
         let layout = Layout::new(variables.to_vec());
+        // These variables say nothing about the traffic of a process group, or of embedding tables.
+        let is_whole =
+            script.is_none_or(|script| script.process_group_timeout_s.is_none() && script.tables.is_empty());
+        let is_useful = |servers: u32, layout: &Layout| {
+            !is_whole || servers <= SERVERS || layout.total() >= u64::from(servers) * PARAMETERS_PER_SERVER
+        };
         let can_split = |servers: &u32| {
             let shards = servers.saturating_mul(cluster.shards_per_server.unwrap_or(1));
             self.recommender().is_some()
                 || self.hashed_model().is_some() && !self.settings.mode.name.is_federated()
-                || layout.as_ref().is_ok_and(|layout| Placement::new(layout, shards).is_ok())
+                || layout
+                    .as_ref()
+                    .is_ok_and(|layout| is_useful(*servers, layout) && Placement::new(layout, shards).is_ok())
         };
         let least = default.min(1 + cluster.replicas);
         self.specified_servers().unwrap_or_else(|| (least..=default).rev().find(can_split).unwrap_or(least))

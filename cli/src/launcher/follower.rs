@@ -122,7 +122,8 @@ async fn set_up(
         // Without the plan, only the size of the model tells whether this rank hosts a server.
         let may_host_server = config.specified_servers().is_none() && node.rank.rank < plan.cluster.servers;
         if may_host_server && !node.shares_directory() {
-            plan.cluster.servers = config.servers_for(&workers.declare(interrupts).await?.spec.variables);
+            let script = workers.declare(interrupts).await?.spec;
+            plan.cluster.servers = config.servers_for(&script.variables, Some(&script));
         }
     }
     let mut spec = node.spec(directory, plan.cluster.servers, &plan.topology)?;

@@ -52,6 +52,7 @@ pub(crate) async fn prepare(
         // The servers and workers inherit this variable, and would each fail on it.
         CongestionControl::from_environment().or_exit(Exit::Usage)?;
     }
+    windlass_transport::network_threads_from_environment().or_exit(Exit::Usage)?;
     // The script's workers stay here until the run takes them over.
     let mut script = None;
     let prepared = match start {

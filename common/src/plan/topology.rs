@@ -46,6 +46,11 @@ impl Plan {
         self.topology.shared_memory && self.study.is_none() && !self.emulates_links()
     }
 
+    /// Whether a connection may use several network threads. The reasons against it are those for shared memory.
+    pub fn allows_lanes(&self) -> bool {
+        self.study.is_none() && !self.emulates_links()
+    }
+
     /// The node of each worker, if collective calls add up each node's contributions first.
     pub fn summed_nodes(&self) -> Option<&[u32]> {
         let is_grouped = (2..self.cluster.workers).contains(&self.topology.node_count()?);

@@ -1,7 +1,7 @@
 //! Represents a QUIC connection to one authenticated peer.
 //!
 //! A `Connection` opens and accepts streams of frames, which share its traffic counters, emulated link and
-//! optional shared memory. The peer's role always comes from its verified certificate.
+//! optional shared memory or lanes. The peer's role always comes from its verified certificate.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,6 +17,7 @@ use crate::address::{canonical, is_local};
 use crate::error::{ConnectionLost, DENIED};
 use crate::frame::{FrameReceiver, FrameSender, OrderedStream};
 use crate::identity::{IdentityError, key_fingerprint, role_of, run_of};
+use crate::lanes::{LaneDialer, Lanes};
 use crate::limits::Limits;
 use crate::meter::{ConnectionStats, FrameCounters};
 use crate::pacing::EmulatedLink;
@@ -49,6 +50,8 @@ pub struct Connection {
     write_queue: Arc<WriteQueue>,
     /// The memory shared with a peer on the same node, once it has been set up.
     window: WindowSlot,
+    /// The further connections that carry large payloads on other threads.
+    pub(crate) lanes: Arc<Lanes>,
     /// Whether `accept_shared_memory` has already been called.
     has_answered_offer: Arc<AtomicBool>,
     /// The size of the socket's receive buffer.
@@ -83,9 +86,11 @@ impl Connection {
         let certificate = certificate.ok_or(IdentityError::NoCertificate)?;
         let (peer, peer_key) = (role_of(certificate)?, key_fingerprint(certificate)?.into());
         let socket_buffer_bytes = u32::try_from(limits.socket_buffer).unwrap_or(u32::MAX);
-        let (counters, write_queue, window, has_answered_offer) = Default::default();
+        let (write_queue, window, has_answered_offer) = Default::default();
+        let counters = Arc::<FrameCounters>::default();
         let (is_local, link) = (is_local(inner.remote_address()), link.for_peer(peer));
         Ok(Self {
+            lanes: Lanes::new(&inner, &counters, limits),
             inner,
             peer,
             peer_key,
@@ -143,6 +148,13 @@ impl Connection {
         }
     }
 
+    pub(crate) async fn open_lanes(&self, dialer: &LaneDialer) {
+        if self.window.get().is_none() {
+            let count = dialer.policy.lanes(self.is_local, self.stats().round_trip_min);
+            dialer.open(&self.lanes, self.peer, count).await;
+        }
+    }
+
     /// The peer's role, according to its verified certificate.
     pub fn peer(&self) -> Role {
         self.peer
@@ -197,12 +209,14 @@ impl Connection {
     /// granted remains valid. The initial value comes from [`Limits`](crate::Limits).
     pub fn set_receive_window(&self, bytes: u32) {
         self.inner.set_receive_window(bytes.into());
+        self.lanes.set_receive_window(bytes);
     }
 
     /// Sets how many bytes may be written before the peer has acknowledged them. The initial value comes from
     /// [`Limits`](crate::Limits).
     pub fn set_send_window(&self, bytes: u64) {
         self.inner.set_send_window(bytes);
+        self.lanes.set_send_window(bytes);
     }
 
     /// Sets how many streams the peer may have open concurrently. The initial value comes from
@@ -245,9 +259,15 @@ impl Connection {
 
     fn framed(&self, send: quinn::SendStream, receive: quinn::RecvStream) -> (FrameSender, FrameReceiver) {
         let turns = Arc::clone(&self.write_queue);
-        let sender =
-            FrameSender::new(send, Arc::clone(&self.counters), Arc::clone(&self.link), turns, &self.window);
-        let receive = OrderedStream::new(receive, self.is_local, &self.window);
+        let sender = FrameSender::new(
+            send,
+            Arc::clone(&self.counters),
+            Arc::clone(&self.link),
+            turns,
+            &self.window,
+            &self.lanes,
+        );
+        let receive = OrderedStream::new(receive, self.is_local, &self.window, &self.lanes);
         (sender, FrameReceiver::new(receive, Arc::clone(&self.counters), Arc::clone(&self.link)))
     }
 
@@ -272,7 +292,14 @@ impl Connection {
 
     /// The connection's traffic statistics, which remain available after it closes.
     pub fn stats(&self) -> ConnectionStats {
-        let stats = self.inner.stats();
+        let (mut stats, mut lanes) = (self.inner.stats(), 0);
+        for lane in self.lanes.connections().map(quinn::Connection::stats) {
+            lanes += lane.udp_tx.bytes + lane.udp_rx.bytes;
+            stats.udp_tx.bytes += lane.udp_tx.bytes;
+            stats.udp_rx.bytes += lane.udp_rx.bytes;
+            stats.path.lost_packets += lane.path.lost_packets;
+            stats.path.sent_packets += lane.path.sent_packets;
+        }
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let (shared_sent, shared_received) =
             self.window.get().map(|window| window.traffic()).unwrap_or_default();
@@ -280,6 +307,7 @@ impl Connection {
             wire_sent: stats.udp_tx.bytes + shared_sent,
             wire_received: stats.udp_rx.bytes + shared_received,
             shared_memory: shared_sent + shared_received,
+            lanes,
             payload_sent: read(&self.counters.payload_sent),
             payload_received: read(&self.counters.payload_received),
             frames_sent: read(&self.counters.frames_sent),

@@ -23,8 +23,9 @@ use crate::connection::Connection;
 use crate::error::TransportError;
 use crate::identity::Identity;
 use crate::incoming::{Handshake, Incoming};
+use crate::lanes::{LaneDialer, LanePolicy, LaneRegistry, LaneTicket};
 use crate::limits::Limits;
-use crate::local::peer_sockets::{PeerSocketConfig, PeerSockets};
+use crate::local::peer_sockets::{PeerKind, PeerSocketConfig, PeerSockets};
 use crate::pacing::EmulatedLink;
 use crate::quic_config::{self, PathKind};
 use crate::resets::ResetKeys;
@@ -56,6 +57,9 @@ pub struct Endpoint {
     remote_configs: (ClientConfig, Arc<ServerConfig>),
     /// The dedicated sockets and threads for peers on this node, if `bind` created this endpoint.
     peer_sockets: Option<Arc<PeerSockets>>,
+    /// The network threads, once lanes are enabled.
+    lane_dialer: Arc<OnceLock<LaneDialer>>,
+    lane_registry: Arc<LaneRegistry>,
     /// A separate endpoint for outgoing connections, used once peer sockets are enabled. If the main socket
     /// were used, replies from a peer with a dedicated socket would arrive at the dedicated socket instead.
     outgoing: Arc<OnceLock<quinn::Endpoint>>,
@@ -86,8 +90,8 @@ impl Endpoint {
         let own_config = keys.configure(config.clone());
         let inner = quic_config::with_socket(socket, address, own_config, server.clone(), identity, &limits)?;
         let mut endpoint = Self::from_quinn(inner, identity, &limits)?;
-        let link = Arc::clone(&endpoint.link);
-        let template = PeerSocketConfig { socket: own, config, keys, server, limits, link };
+        let (link, lanes) = (Arc::clone(&endpoint.link), Arc::clone(&endpoint.lane_registry));
+        let template = PeerSocketConfig { socket: own, config, keys, server, limits, link, lanes };
         endpoint.peer_sockets = Some(Arc::new(PeerSockets::new(template)));
         Ok(endpoint)
     }
@@ -138,6 +142,8 @@ impl Endpoint {
             role: identity.role(),
             link: EmulatedLink::shared(identity.role()),
             remote_configs,
+            lane_dialer: Arc::default(),
+            lane_registry: Arc::default(),
             peer_sockets: None,
             outgoing: Arc::default(),
             identity: identity.clone(),
@@ -216,6 +222,20 @@ impl Endpoint {
         }
     }
 
+    /// Lets this endpoint accept lanes, and [open](Self::open_lanes) them by this policy. Only the first call has an effect.
+    pub fn enable_lanes(&self, policy: LanePolicy) {
+        self.lane_dialer.get_or_init(|| LaneDialer::new(policy, &self.identity, &self.limits));
+    }
+
+    /// Spreads the large payloads of a connection that this endpoint has opened over several threads, if the policy
+    /// calls for that and the connection has no shared memory. This applies to streams that are opened afterward.
+    /// Emulated links do not apply to lanes.
+    pub async fn open_lanes(&self, connection: &Connection) {
+        if let Some(dialer) = self.lane_dialer.get() {
+            Box::pin(connection.open_lanes(dialer)).await;
+        }
+    }
+
     /// The bound address, including the port that the OS chose.
     ///
     /// # Errors
@@ -246,6 +266,10 @@ impl Endpoint {
             let on_peer_sockets =
                 self.peer_sockets.as_ref().map_or(0, |peer_sockets| peer_sockets.connections());
             let open = self.inner.open_connections() + on_peer_sockets;
+            if let Some(ticket) = LaneTicket::of(&incoming) {
+                self.accept_lane(incoming, ticket, open);
+                continue;
+            }
             if open >= limit {
                 tracing::warn!(%address, limit, "rejected a connection: the connection limit is reached");
                 incoming.refuse();
@@ -256,7 +280,8 @@ impl Endpoint {
                 let _ = incoming.retry();
                 continue;
             }
-            if is_local(address) && incoming.may_retry() && self.open_peer_socket(&incoming) {
+            if is_local(address) && incoming.may_retry() && self.open_peer_socket(&incoming, PeerKind::Local)
+            {
                 let _ = incoming.retry();
                 continue;
             }
@@ -271,19 +296,42 @@ impl Endpoint {
         }
     }
 
-    fn incoming(&self, address: SocketAddr, inner: Handshake) -> Incoming {
-        let (limits, link) = (self.limits.clone(), Arc::clone(&self.link));
-        Incoming { inner, address, limits, link, runtime: Handle::current(), has_peer_socket: false }
+    /// Lanes are optional, so they leave most of the connections to others.
+    fn accept_lane(&self, incoming: quinn::Incoming, ticket: LaneTicket, open: usize) {
+        let is_welcome = self.lane_dialer.get().is_some() && open < self.limits.connections / 4;
+        if !is_welcome || self.lane_registry.find(ticket).is_none() {
+            incoming.refuse();
+        } else if incoming.may_retry() && self.open_peer_socket(&incoming, PeerKind::Lane) {
+            let _ = incoming.retry();
+        } else {
+            self.peer_sockets
+                .iter()
+                .for_each(|sockets| sockets.pin_to_main_socket(incoming.remote_address()));
+            self.lane_registry.accept(incoming, ticket, &self.remote_configs.1, &self.limits);
+        }
     }
 
-    fn open_peer_socket(&self, incoming: &quinn::Incoming) -> bool {
+    fn incoming(&self, address: SocketAddr, inner: Handshake) -> Incoming {
+        let (limits, link) = (self.limits.clone(), Arc::clone(&self.link));
+        Incoming {
+            inner,
+            address,
+            limits,
+            link,
+            runtime: Handle::current(),
+            has_peer_socket: false,
+            lanes: Arc::clone(&self.lane_registry),
+        }
+    }
+
+    fn open_peer_socket(&self, incoming: &quinn::Incoming, kind: PeerKind) -> bool {
         let Some(peer_sockets) = &self.peer_sockets else { return false };
         let Ok(mut own) = self.inner.local_addr() else { return false };
         // A peer socket is bound to the specific local address that the peer sends to.
         if let Some(ip) = incoming.local_ip() {
             own.set_ip(ip);
         }
-        !own.ip().is_unspecified() && peer_sockets.open(incoming.remote_address(), own)
+        !own.ip().is_unspecified() && peer_sockets.open(incoming.remote_address(), own, kind)
     }
 
     /// Records that this peer has a connection on the main socket, so that it never gets a dedicated socket.

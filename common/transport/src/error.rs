@@ -5,6 +5,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use crate::lanes::LANES_MAX;
 use crate::limits::LimitsError;
 use crate::role::Role;
 
@@ -104,6 +105,9 @@ pub enum TransportError {
     /// The endpoint was shut down during the operation.
     #[error("the endpoint has been shut down")]
     Closed,
+    /// The environment has an invalid number of network threads.
+    #[error("invalid WINDLASS_NETWORK_THREADS `{0}`; hint: use a number from 1 to {LANES_MAX}, or unset it")]
+    NetworkThreads(String),
 }
 
 impl TransportError {

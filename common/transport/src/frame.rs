@@ -20,12 +20,14 @@ mod gaps;
 mod prefix;
 mod reassembly;
 mod receiver;
+pub(crate) mod records;
 mod sender;
 mod stall_timeout;
 
 pub use error::{FrameError, FramePart};
 pub use gaps::{GAP_BYTES_MIN, SparsePayload, sparse_wire_bytes};
 pub use prefix::{FRAME_VERSION, PREFIX_BYTES};
-pub(crate) use reassembly::OrderedStream;
+pub(crate) use reassembly::{OrderedStream, QuicChunks};
 pub use receiver::FrameReceiver;
 pub use sender::FrameSender;
+pub(crate) use sender::write;

@@ -10,6 +10,7 @@ use tokio::time::timeout;
 
 use crate::connection::Connection;
 use crate::error::{ConnectionLost, TransportError, alert, describe_alert};
+use crate::lanes::LaneRegistry;
 use crate::limits::Limits;
 use crate::pacing::EmulatedLink;
 
@@ -31,6 +32,8 @@ pub struct Incoming {
     pub(crate) runtime: Handle,
     /// Whether the socket is dedicated to this peer.
     pub(crate) has_peer_socket: bool,
+    /// Where the connection's lanes will look for it.
+    pub(crate) lanes: Arc<LaneRegistry>,
 }
 
 /// The state of an incoming handshake.
@@ -69,7 +72,8 @@ impl Incoming {
         self,
         admit: impl FnOnce(&Connection) -> Result<(), String>,
     ) -> Result<Connection, TransportError> {
-        let Self { inner, address, limits, link, has_peer_socket, .. } = self;
+        let Self { inner, address, limits, link, has_peer_socket, lanes, .. } = self;
+        let admit = |connection: &Connection| admit(connection).map(|()| lanes.insert(&connection.lanes));
         let inner = match inner {
             Handshake::Started(connecting) => connecting,
             Handshake::Done(connection) => return Ok(connection),

@@ -38,6 +38,7 @@ mod happy_eyeballs;
 mod identity;
 mod incoming;
 mod key;
+mod lanes;
 mod limits;
 mod local;
 mod meter;
@@ -66,6 +67,7 @@ pub use frame::{
 pub use identity::{IDENTITY_VARIABLE, Identity, IdentityError};
 pub use incoming::Incoming;
 pub use key::{PrivateKey, PublicKey};
+pub use lanes::{LanePolicy, network_threads_from_environment};
 pub use limits::{Limits, LimitsError};
 pub use local::runtime_thread::RuntimeThread;
 pub use meter::ConnectionStats;

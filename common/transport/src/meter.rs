@@ -14,6 +14,8 @@ pub struct ConnectionStats {
     pub wire_received: u64,
     /// The part of `wire_sent` and `wire_received` that went through shared memory.
     pub shared_memory: u64,
+    /// The part of them that went over lanes.
+    pub lanes: u64,
     /// Frame payload bytes sent, excluding prefixes and headers. The bytes that sparse payloads omit also
     /// count.
     pub payload_sent: u64,
@@ -42,7 +44,7 @@ pub(crate) struct FrameCounters {
     pub(crate) payload_sent: AtomicU64,
     /// The payload bytes of completed reads, including the bytes that sparse payloads omit.
     pub(crate) payload_received: AtomicU64,
-    /// Bytes of payload that have arrived, counted while a frame is still being read.
+    /// Grows whenever payload arrives, even while a frame is incomplete.
     pub(crate) payload_arrived: AtomicU64,
     pub(crate) frames_sent: AtomicU64,
     pub(crate) frames_received: AtomicU64,

@@ -47,6 +47,8 @@ const INCOMING_BUFFER: u64 = 64 * 1024;
 /// The number of unidirectional streams that a peer may open: one for the accepting side's welcome, and one
 /// for its offer of shared memory.
 const ONE_WAY_STREAMS: u32 = 2;
+/// The number of streams that can use a lane at once. Further streams send their payloads on the main connection.
+const LANE_STREAMS: u32 = 256;
 
 /// The close reason that peers receive when an endpoint shuts down.
 pub(crate) const SHUTTING_DOWN: &[u8] = b"the process is shutting down";
@@ -60,6 +62,8 @@ pub(crate) enum PathKind {
     Remote,
     /// The peer is reached through a tunnel.
     Tunnel,
+    /// The connection is one of `count` lanes, which divide the windows of a remote peer.
+    Lane { count: u8 },
 }
 
 /// Binds a socket and creates a bare quinn endpoint. The endpoint has the settings that Windlass uses for
@@ -194,10 +198,20 @@ pub(crate) fn server_config(
 ) -> Result<ServerConfig, TransportError> {
     let mut config = ServerConfig::with_crypto(Arc::new(tls::server(identity)?));
     config
-        .transport_config(Arc::new(transport_config(limits, limits.idle_timeout / 3, path)?))
         .max_incoming(limits.incoming)
         .incoming_buffer_size(INCOMING_BUFFER)
         .incoming_buffer_size_total(INCOMING_BUFFER.saturating_mul(limits.incoming as u64));
+    with_path(&config, limits, path)
+}
+
+/// Adapts a configuration for accepting connections to this kind of path.
+pub(crate) fn with_path(
+    config: &ServerConfig,
+    limits: &Limits,
+    path: PathKind,
+) -> Result<ServerConfig, TransportError> {
+    let mut config = config.clone();
+    config.transport_config(Arc::new(transport_config(limits, limits.idle_timeout / 3, path)?));
     Ok(config)
 }
 
@@ -232,7 +246,7 @@ fn transport_config(
         PathKind::Local => {
             mtu.upper_bound(limits.local_mtu).minimum_change((limits.local_mtu - MTU_MIN) / 2 + 1)
         }
-        PathKind::Remote | PathKind::Tunnel => mtu.upper_bound(limits.mtu),
+        PathKind::Remote | PathKind::Tunnel | PathKind::Lane { .. } => mtu.upper_bound(limits.mtu),
     };
     // Within a node, packets are lost only when a socket buffer overflows, so the receive windows are capped
     // at the buffer size.
@@ -241,11 +255,11 @@ fn transport_config(
             (limits.socket_buffer as u64).max(WINDOW_MIN),
             limits.stream_window.min(limits.local_stream_window),
         ),
-        PathKind::Remote | PathKind::Tunnel => (u64::MAX, limits.stream_window),
+        PathKind::Remote | PathKind::Tunnel | PathKind::Lane { .. } => (u64::MAX, limits.stream_window),
     };
     let mut config = TransportConfig::default();
     config
-        .enable_segmentation_offload(path == PathKind::Remote)
+        .enable_segmentation_offload(matches!(path, PathKind::Remote | PathKind::Lane { .. }))
         .mtu_discovery_config(Some(mtu))
         .stream_receive_window(varint(stream_window.min(window_max))?)
         .receive_window(varint(limits.receive_window.min(window_max))?)
@@ -257,6 +271,14 @@ fn transport_config(
         .keep_alive_interval(Some(keep_alive))
         .initial_rtt(INITIAL_RTT);
     config.congestion_controller_factory(limits.congestion_control.factory());
+    if let PathKind::Lane { count } = path {
+        let count = u64::from(count);
+        config
+            .stream_receive_window(varint(limits.stream_window / count)?)
+            .receive_window(varint(limits.receive_window / count)?)
+            .max_concurrent_bidi_streams(1u32.into())
+            .max_concurrent_uni_streams(LANE_STREAMS.into());
+    }
     if path == PathKind::Tunnel {
         // A tunnel carries datagrams of any size.
         config.initial_mtu(limits.mtu).min_mtu(limits.mtu).mtu_discovery_config(None);

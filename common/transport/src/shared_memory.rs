@@ -2,7 +2,7 @@
 //!
 //! A connection can have a `Window`, which is a shared memory region with a set of pages for each direction.
 //! A sender (`RecordWriter`) copies bytes into free pages, and writes their position to its QUIC stream. The
-//! receiver (`RecordReader`) frees the pages once they have been read. QUIC still handles headers, ordering
+//! receiver (`PageReader`) frees the pages once they have been read. QUIC still handles headers, ordering
 //! and liveness, and carries any payload for which the window has no room.
 //!
 //! The peer can write to the window at any time. Positions and lengths therefore come only from the stream,
@@ -20,7 +20,7 @@ mod window;
 
 #[cfg(target_os = "linux")]
 pub(crate) use handshake::{accept, offer};
-pub(crate) use records::{RecordReader, RecordWriter};
+pub(crate) use records::{PageReader, RecordWriter};
 pub(crate) use window::WindowSlot;
 
 #[cfg(not(target_os = "linux"))]

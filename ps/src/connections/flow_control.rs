@@ -5,7 +5,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use windlass_common::plan::Plan;
-use windlass_transport::{Connection, Endpoint, Limits, Role};
+use windlass_transport::{Connection, Endpoint, LanePolicy, Limits, Role, TransportError};
 
 const MIB: u64 = 1 << 20;
 /// The receive and send window size for a peer on this machine, and the minimum for a remote peer.
@@ -57,12 +57,14 @@ fn remote_windows(open: usize) -> (u32, u64) {
     (share, limits().send_window.min(share.into()))
 }
 
-/// Gives each peer on this machine a dedicated socket if the plan has few workers. With more workers, some
+/// Enables lanes, and gives each peer on this machine a dedicated socket if the plan has few workers. With more, some
 /// peers would have none and would get less throughput than the others.
-pub(crate) fn open_peer_sockets(endpoint: &Endpoint, plan: &Plan) {
+pub(crate) fn enable_network_threads(endpoint: &Endpoint, plan: &Plan) -> Result<(), TransportError> {
     let sockets_max =
         if plan.cluster.workers as usize <= DEDICATED_SOCKET_WORKERS_MAX { DEDICATED_SOCKETS_MAX } else { 0 };
     endpoint.set_peer_sockets_max(sockets_max);
+    LanePolicy::for_plan(plan)?.into_iter().for_each(|policy| endpoint.enable_lanes(policy));
+    Ok(())
 }
 
 /// The open connections of one lineage. When the run rolls back, all of them are closed and every peer

@@ -215,6 +215,7 @@ impl SumTasks {
                 .insert(self.endpoint.connect_to(address, Role::Server(server), CONNECT_TIMEOUT).await?)
                 .clone(),
         };
+        self.endpoint.open_lanes(&connection).await;
         Ok(connection.open_stream(Priority::Normal).await?)
     }
 

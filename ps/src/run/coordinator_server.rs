@@ -24,7 +24,7 @@ use crate::aggregator::{Aggregator, AggregatorThread, SecureAggregator};
 use crate::checkpoint::location::claim_checkpoint_location;
 use crate::checkpoint::writer::CheckpointWriter;
 use crate::connections::accept::serve_connection;
-use crate::connections::flow_control::open_peer_sockets;
+use crate::connections::flow_control::enable_network_threads;
 use crate::connections::meter::Meters;
 use crate::connections::secure_stream::Lobby;
 use crate::coordinator::control::ControlContext;
@@ -99,7 +99,7 @@ pub(crate) async fn run_coordinator(
             false => pool_feature_statistics(endpoint, options.plan, &mut interrupted).await?,
         };
     }
-    open_peer_sockets(endpoint, &options.plan);
+    enable_network_threads(endpoint, &options.plan).or_exit(Exit::Usage)?;
     let directory = RunDirectory::create(options.run_directory, &options.plan).or_exit(Exit::System)?;
     let checkpoints = match &options.checkpoints {
         Some(place) => {

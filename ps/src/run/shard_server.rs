@@ -24,7 +24,7 @@ use windlass_transport::{
 use crate::checkpoint::relay;
 use crate::checkpoint::writer::{CheckpointWriter, SHARED_STORAGE_HINT};
 use crate::connections::accept::{ConnectionContext, serve_connection};
-use crate::connections::flow_control::open_peer_sockets;
+use crate::connections::flow_control::enable_network_threads;
 use crate::connections::table_blocks::send_tables;
 use crate::coordinator::message::QUEUED_OUTGOING_MAX;
 use crate::run::loading::while_loading;
@@ -207,7 +207,7 @@ async fn run_lineage(
         initial_state: &welcome.initial_state,
         store: &store,
     };
-    open_peer_sockets(process.endpoint, &plan);
+    enable_network_threads(process.endpoint, &plan).or_exit(Exit::Usage)?;
     let checkpoint_writer = CheckpointWriter::start(Arc::clone(&store), &plan, setup.primaries_on(id).len())
         .or_exit(Exit::System)?;
     let (outgoing, queue) = mpsc::channel(QUEUED_OUTGOING_MAX);

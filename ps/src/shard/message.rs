@@ -27,7 +27,6 @@ impl From<Reply> for PendingReply {
 }
 
 /// A message to a shard's executor.
-#[expect(clippy::large_enum_variant, reason = "a box would allocate for every push")]
 pub(crate) enum ShardInput {
     /// Registers a session, whose replies are queued on `replies`. If that queue overflows, the connection is
     /// closed.

@@ -61,7 +61,8 @@ use windlass_common::wire::{
     self, Body, ControlRequest, OnFinished, Reject, RowGradients, WorkerReport, check_metrics,
 };
 use windlass_transport::{
-    CongestionControl, Connection, ConnectionStats, Endpoint, Identity, IdentityError, Limits, Pool, Role,
+    CongestionControl, Connection, ConnectionStats, Endpoint, Identity, IdentityError, LanePolicy, Limits,
+    Pool, Role,
 };
 /// A compatibility alias of [`PushResult`].
 #[doc(hidden)]
@@ -279,6 +280,9 @@ impl Client {
                 };
                 endpoint.set_link_rate(session.plan.heterogeneity.link_rate);
                 endpoint.set_link_latency(session.plan.heterogeneity.link_latency);
+                LanePolicy::for_plan(&session.plan)?
+                    .into_iter()
+                    .for_each(|policy| endpoint.enable_lanes(policy));
                 let placement = session.plan.placement()?;
                 match connect(&endpoint, &session, &placement, time_limit, timeouts.silence).await {
                     // A server failed while this worker was connecting, and the run continues in a new

@@ -202,6 +202,7 @@ impl ShardRouter {
             if self.uses_shared_memory {
                 connection.accept_shared_memory().await;
             }
+            self.endpoint.open_lanes(&connection).await;
         }
         Ok(connection.clone())
     }

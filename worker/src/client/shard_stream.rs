@@ -259,6 +259,7 @@ async fn connect_all(
     if session.plan.uses_shared_memory() {
         join_all(connections.iter().map(Connection::accept_shared_memory)).await;
     }
+    join_all(connections.iter().map(|connection| endpoint.open_lanes(connection))).await;
     let streams = (0..).map(ShardId).zip(&shard_connections);
     let (envelope, codecs) = (session.envelope, session.plan.codecs);
     let streams = streams

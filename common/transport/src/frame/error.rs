@@ -38,6 +38,9 @@ pub enum FrameError {
         /// The announced length in bytes.
         bytes: usize,
     },
+    /// The peer announced a piece of payload that it has not sent.
+    #[error("the peer announced a piece of a payload, but did not send it")]
+    MissingPiece,
     /// The frame does not start with the magic bytes.
     #[error("a frame begins with the bytes {found:02x?} instead of \"WNDL\"")]
     Magic {

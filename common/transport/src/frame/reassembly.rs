@@ -4,11 +4,14 @@
 //! of loss leaves more than that. So bytes from other nodes are taken from quinn as they arrive, and are ordered here.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use bytes::Bytes;
 
 use super::error::FrameError;
-use crate::shared_memory::{RecordReader, WindowSlot};
+use super::records::RecordReader;
+use crate::lanes::{LaneReader, Lanes};
+use crate::shared_memory::{PageReader, WindowSlot};
 
 /// The maximum number of bytes buffered behind a gap, which covers 14 round trips of 150 ms at 1 Gbit/s. Flow
 /// control does not limit these bytes, since quinn considers them read.
@@ -19,33 +22,52 @@ const CHUNK_BYTES_MIN: usize = 1200;
 /// A stream whose bytes are read in order.
 #[derive(Debug)]
 pub(crate) struct OrderedStream {
-    stream: quinn::RecvStream,
-    /// `None` if quinn orders the bytes, as it does for the few, large packets within a node.
-    reassembly: Option<Reassembly>,
-    /// The decoder that replaces references to shared memory with the bytes that they point to.
+    chunks: QuicChunks,
+    /// The decoder that replaces references to shared memory and lanes with the bytes that they point to.
     records: RecordReader,
 }
 
 impl OrderedStream {
-    pub(crate) fn new(stream: quinn::RecvStream, is_local: bool, window: &WindowSlot) -> Self {
-        let records = RecordReader::new(window, stream.id());
-        Self { stream, reassembly: (!is_local).then(Reassembly::default), records }
+    pub(crate) fn new(
+        stream: quinn::RecvStream,
+        is_local: bool,
+        window: &WindowSlot,
+        lanes: &Arc<Lanes>,
+    ) -> Self {
+        let records =
+            RecordReader::new(PageReader::new(window, stream.id()), LaneReader::new(lanes, stream.id()));
+        Self { chunks: QuicChunks::new(stream, is_local), records }
     }
 
     /// Returns the next bytes, or an empty buffer at the end of the stream. This method is cancel safe.
     pub(super) async fn next(&mut self) -> Result<Bytes, FrameError> {
         loop {
-            if let Some(bytes) = self.records.pop()? {
+            if let Some(bytes) = self.records.pop().await? {
                 return Ok(bytes);
             }
-            match self.next_from_quic().await? {
+            match self.chunks.next().await? {
                 end if end.is_empty() => return Ok(end),
                 bytes => self.records.push(bytes),
             }
         }
     }
+}
 
-    async fn next_from_quic(&mut self) -> Result<Bytes, FrameError> {
+/// The bytes of a QUIC stream, in order.
+#[derive(Debug)]
+pub(crate) struct QuicChunks {
+    stream: quinn::RecvStream,
+    /// `None` if quinn orders the bytes, as it does for the few, large packets within a node.
+    reassembly: Option<Reassembly>,
+}
+
+impl QuicChunks {
+    pub(crate) fn new(stream: quinn::RecvStream, is_local: bool) -> Self {
+        Self { stream, reassembly: (!is_local).then(Reassembly::default) }
+    }
+
+    /// Returns the next bytes, or an empty buffer at the end of the stream. This method is cancel safe.
+    pub(crate) async fn next(&mut self) -> Result<Bytes, FrameError> {
         loop {
             if let Some(bytes) = self.reassembly.as_mut().and_then(Reassembly::pop) {
                 return Ok(bytes);

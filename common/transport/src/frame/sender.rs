@@ -11,6 +11,7 @@ use super::error::FrameError;
 use super::gaps::SparsePayload;
 use super::prefix::{FRAME_VERSION, MAGIC, PREFIX_BYTES, PayloadFormat};
 use super::stall_timeout::with_stall_timeout;
+use crate::lanes::{LaneWriter, Lanes};
 use crate::meter::FrameCounters;
 use crate::pacing::EmulatedLink;
 use crate::priority::Priority;
@@ -26,6 +27,8 @@ pub struct FrameSender {
     stream: quinn::SendStream,
     /// `None` if the connection had no shared memory when the stream was opened.
     records: Option<RecordWriter>,
+    /// `None` if it had no lanes.
+    lanes: Option<LaneWriter>,
     /// The frame and payload byte counts that all streams of the connection share.
     counters: Arc<FrameCounters>,
     /// The emulated bandwidth limit that delays writes.
@@ -59,9 +62,11 @@ impl FrameSender {
         link: Arc<EmulatedLink>,
         write_queue: Arc<WriteQueue>,
         window: &WindowSlot,
+        lanes: &Arc<Lanes>,
     ) -> Self {
         Self {
             records: RecordWriter::new(window, stream.id()),
+            lanes: LaneWriter::new(lanes),
             stream,
             counters,
             link,
@@ -255,6 +260,8 @@ impl FrameSender {
         let turn = (&*self.write_queue, self.is_urgent.load(Ordering::Relaxed));
         if let Some(records) = &mut self.records {
             write_records(&mut self.stream, turn, self.stall_timeout, records, &mut self.chunks).await?;
+        } else if let Some(lanes) = &mut self.lanes {
+            Box::pin(lanes.write(&mut self.stream, turn, self.stall_timeout, &mut self.chunks)).await?;
         } else if up.has_rate() {
             let mut unreserved: usize = self.chunks.iter().map(Bytes::len).sum();
             let (mut reserved, mut reserved_until) = (0, None);
@@ -302,6 +309,10 @@ impl FrameSender {
         if self.interrupted || self.open_frame_bytes.is_some() {
             return Err(FrameError::Interrupted);
         }
+        for stream in self.lanes.iter_mut().flat_map(|lanes| lanes.streams.values_mut()) {
+            // The main stream reports any error.
+            let _ = stream.finish();
+        }
         self.stream.finish().map_err(|_| FrameError::Finished)
     }
 
@@ -312,11 +323,14 @@ impl FrameSender {
     /// # Errors
     /// If the timeout expires, the peer stops the stream, or the connection closes.
     pub async fn received(&mut self, time_limit: Duration) -> Result<(), FrameError> {
-        check_stopped(
-            timeout(time_limit, self.stream.stopped())
-                .await
-                .map_err(|_| FrameError::Unconfirmed { time_limit })?,
-        )
+        let stopped = async {
+            for stream in self.lanes.iter().flat_map(|lanes| lanes.streams.values()) {
+                // A reader that has all of its pieces need not wait for the end of a lane's stream, and may stop it.
+                stream.stopped().await?;
+            }
+            self.stream.stopped().await
+        };
+        check_stopped(timeout(time_limit, stopped).await.map_err(|_| FrameError::Unconfirmed { time_limit })?)
     }
 }
 
@@ -372,7 +386,7 @@ fn check_stopped(stopped: Result<Option<quinn::VarInt>, quinn::StoppedError>) ->
 }
 
 /// Writes all chunks. The stall timeout restarts whenever the peer accepts more data.
-async fn write(
+pub(crate) async fn write(
     stream: &mut quinn::SendStream,
     (write_queue, is_urgent): (&WriteQueue, bool),
     stall_timeout: Option<Duration>,

@@ -1,4 +1,4 @@
-//! Gives each local peer a dedicated socket (a "peer socket") and a dedicated thread.
+//! Gives each local peer, and each lane, a dedicated socket (a "peer socket") and a dedicated thread.
 //!
 //! When many peers share a socket, any waiting thread may read any peer's packets. The kernel's scheduler
 //! sees only which thread wakes which, so it may queue the reading thread behind a peer that is computing,
@@ -25,6 +25,7 @@ use tokio::time::timeout;
 
 use crate::address::canonical;
 use crate::incoming::{Handshake, Incoming};
+use crate::lanes::{LaneRegistry, LaneTicket};
 use crate::limits::Limits;
 use crate::local::one_datagram;
 use crate::local::runtime_thread::RuntimeThread;
@@ -41,6 +42,16 @@ const FIRST_CONNECTION_TIMEOUT: Duration = Duration::from_secs(1);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The number of tasks on a peer's thread when there is no connection: the endpoint's driver and [`serve`].
 const IDLE_TASK_COUNT: usize = 2;
+/// The maximum number of lanes with a socket and a thread. Further lanes share the main socket. Only Linux lets quinn
+/// send on a connected socket.
+const LANE_SOCKETS_MAX: usize = if cfg!(target_os = "linux") { 64 } else { 0 };
+
+/// Why a peer gets a socket. Each kind has its own limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PeerKind {
+    Local,
+    Lane,
+}
 
 /// The configuration from which all peer sockets of an endpoint are created.
 #[derive(Debug)]
@@ -56,6 +67,8 @@ pub(crate) struct PeerSocketConfig {
     pub(crate) limits: Limits,
     /// The emulated bandwidth limit and latency, which are shared with the main socket.
     pub(crate) link: Arc<EmulatedLink>,
+    /// The endpoint's connections, to which lanes are added.
+    pub(crate) lanes: Arc<LaneRegistry>,
 }
 
 /// The peer sockets of an endpoint, and the threads that serve them.
@@ -63,7 +76,7 @@ pub(crate) struct PeerSocketConfig {
 pub(crate) struct PeerSockets {
     /// The configuration from which each new peer socket is created.
     template: PeerSocketConfig,
-    /// The maximum number of peer sockets that may be open at once; 0 disables them.
+    /// The maximum number of local peers that may have a socket at once; 0 disables them.
     limit: AtomicUsize,
     /// The sockets that are currently open, one per peer.
     open: Mutex<Vec<PeerSocket>>,
@@ -77,10 +90,11 @@ pub(crate) struct PeerSockets {
     waiting: tokio::sync::Mutex<mpsc::Receiver<Incoming>>,
 }
 
-/// A socket and thread dedicated to one peer on the same node.
+/// A socket and thread dedicated to one peer.
 #[derive(Debug)]
 struct PeerSocket {
     peer: SocketAddr,
+    kind: PeerKind,
     endpoint: quinn::Endpoint,
     /// The peer's thread. Dropping this closes the endpoint and ends the thread.
     _thread: RuntimeThread,
@@ -121,20 +135,23 @@ impl PeerSockets {
 
     /// Opens a socket for a peer, unless it already has one. The caller must then send the peer a Retry
     /// packet. Returns false if the peer cannot have a dedicated socket.
-    pub(crate) fn open(self: &Arc<Self>, peer: SocketAddr, own: SocketAddr) -> bool {
+    pub(crate) fn open(self: &Arc<Self>, peer: SocketAddr, own: SocketAddr, kind: PeerKind) -> bool {
         if self.main_socket_peers.lock().unwrap_or_else(PoisonError::into_inner).contains(&canonical(peer)) {
             return false;
         }
         let mut open = self.lock();
-        let limit = self.limit.load(Ordering::Relaxed);
+        let limit = match kind {
+            PeerKind::Local => self.limit.load(Ordering::Relaxed),
+            PeerKind::Lane => LANE_SOCKETS_MAX,
+        };
         if open.iter().any(|socket| socket.peer == peer) {
             // The peer has not received the Retry packet yet.
             return true;
         }
-        if open.len() >= limit {
+        if open.iter().filter(|socket| socket.kind == kind).count() >= limit {
             return false;
         }
-        match self.template.open(peer, own, self) {
+        match self.template.open(peer, own, kind, self) {
             Ok(socket) => {
                 open.push(socket);
                 true
@@ -159,7 +176,13 @@ impl PeerSockets {
 }
 
 impl PeerSocketConfig {
-    fn open(&self, peer: SocketAddr, own: SocketAddr, sockets: &Arc<PeerSockets>) -> io::Result<PeerSocket> {
+    fn open(
+        &self,
+        peer: SocketAddr,
+        own: SocketAddr,
+        kind: PeerKind,
+        sockets: &Arc<PeerSockets>,
+    ) -> io::Result<PeerSocket> {
         let socket = quic_config::connect_peer_socket(&self.socket, own, peer, &self.limits)?;
         let socket_clone = socket.try_clone()?;
         let config = self.keys.configure(self.config.clone());
@@ -176,7 +199,7 @@ impl PeerSocketConfig {
             };
             io::Result::Ok((endpoint, end))
         })?;
-        Ok(PeerSocket { peer, endpoint, _thread: thread })
+        Ok(PeerSocket { peer, kind, endpoint, _thread: thread })
     }
 }
 
@@ -187,9 +210,9 @@ async fn serve(
     endpoint: quinn::Endpoint,
     (socket, peer): (UdpSocket, SocketAddr),
 ) {
-    let Some((accepted, link, limits)) = sockets.upgrade().map(|sockets| {
-        let PeerSocketConfig { limits, link, .. } = &sockets.template;
-        (sockets.accepted.clone(), Arc::clone(link), limits.clone())
+    let Some((accepted, link, limits, lanes, server)) = sockets.upgrade().map(|sockets| {
+        let PeerSocketConfig { limits, link, lanes, server, .. } = &sockets.template;
+        (sockets.accepted.clone(), Arc::clone(link), limits.clone(), Arc::clone(lanes), server.clone())
     }) else {
         return;
     };
@@ -205,11 +228,15 @@ async fn serve(
             continue;
         }
         accept_timeout = limits.handshake_timeout;
+        if let Some(ticket) = LaneTicket::of(&incoming) {
+            lanes.accept(incoming, ticket, &server, &limits);
+            continue;
+        }
         let (inner, address) = (Handshake::Started(incoming.accept()), canonical(peer));
-        let (limits, link) = (limits.clone(), Arc::clone(&link));
+        let (limits, link, lanes) = (limits.clone(), Arc::clone(&link), Arc::clone(&lanes));
         let runtime = Handle::current();
         if accepted
-            .send(Incoming { inner, address, limits, link, runtime, has_peer_socket: true })
+            .send(Incoming { inner, address, limits, link, runtime, has_peer_socket: true, lanes })
             .await
             .is_err()
         {

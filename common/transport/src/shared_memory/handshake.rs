@@ -132,7 +132,7 @@ mod tests {
 
     use super::*;
     use crate::frame::FrameError;
-    use crate::shared_memory::RecordReader;
+    use crate::shared_memory::PageReader;
 
     #[test]
     fn memory_is_allocated_up_front_and_cannot_shrink() {
@@ -153,15 +153,17 @@ mod tests {
         let slot = Arc::new(Window::new(map_sealed(&memory).unwrap(), Side::Worker, b).into());
         let [own, other] = [0, 1].map(|index| StreamId::new(quinn::Side::Client, Dir::Bi, index));
         assert_eq!([own, other].map(|stream| sender.write(stream.into(), &[b"abc"])), [Some(0), Some(1)]);
-        let mut reader = RecordReader::new(&slot, own);
-        let mut read = |page: u32, bytes: u32| {
-            reader.push([(page << 8 | 1).to_le_bytes(), bytes.to_le_bytes()].concat().into());
-            reader.pop()
-        };
+        let reader = PageReader::new(&slot, own);
+        let read = |page, bytes: u32| reader.read(page, bytes as usize);
         for (page, bytes) in [(1, 3), (2, 3), (64, 3), (0xff_ffff, 3), (0, 0), (0, 40_000), (0, u32::MAX)] {
             assert!(matches!(read(page, bytes), Err(FrameError::SharedMemory { .. })), "{page}, {bytes}");
         }
-        assert_eq!(read(0, 3).unwrap().unwrap(), "abc");
+        let lent = read(0, 3).unwrap();
+        assert!(read(0, 3).is_err(), "the page is lent out already");
+        drop(PageReader::new(&slot, own));
+        assert_eq!(sender.write(other.into(), &[b"xyz"]), Some(2), "a lent page outlives its stream");
+        assert_eq!(lent, "abc");
+        drop(lent);
         assert!(read(0, 3).is_err(), "the page has been freed");
     }
 }

@@ -1,27 +1,13 @@
-//! Encodes a stream as records, whose data either follows inline or is in the shared memory window.
-//!
-//! ```text
-//! byte  0      0 if the data follows inline, or 1 if it is in the window
-//! bytes 1..4   first page of the data
-//! bytes 4..8   length of the data in bytes
-//! ```
-//!
-//! A stream of plain frames starts with neither 0 nor 1, so the reader detects the encoding from the first
-//! byte.
+//! Writes and reads the [records](crate::frame::records) whose data is in shared memory.
 
 use std::sync::Arc;
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 
 use super::window::{PageOwner, Window, WindowSlot};
 use crate::frame::FrameError;
+use crate::frame::records::{RECORD_BYTES, Record, take_front};
 
-/// The tag of a record whose data follows it on the QUIC stream.
-const INLINE: u8 = 0;
-/// The tag of a record whose data is in shared memory.
-const SHARED: u8 = 1;
-/// The size of a record's header, which holds its tag, first page and data length.
-const RECORD_BYTES: usize = 8;
 /// The minimum size of a payload that is sent through shared memory. A shorter payload shares a packet with
 /// its header.
 const SHARED_BYTES_MIN: usize = 8 << 10;
@@ -74,21 +60,13 @@ impl RecordWriter {
         self.batch.push(head);
         self.output_inline();
         if let Some((page, bytes)) = self.staged.take() {
-            self.output_record(SHARED, page, bytes);
+            self.output_record(Record::Shared { page, bytes });
         }
     }
 
     /// Takes the next record's bytes from the front of `chunks`.
     pub(crate) fn take_batch(&mut self, chunks: &mut &mut [Bytes]) {
-        let mut capacity = SHARED_BYTES_MAX;
-        while let Some(chunk) = chunks.first_mut().filter(|_| capacity > 0) {
-            let part = chunk.split_to(chunk.len().min(capacity));
-            capacity -= part.len();
-            self.batch.push(part);
-            if chunk.is_empty() {
-                chunks.split_off_first_mut();
-            }
-        }
+        take_front(chunks, SHARED_BYTES_MAX, &mut self.batch);
     }
 
     /// Outputs the batch. Returns false if the batch should go through the window, but the window has no
@@ -98,7 +76,7 @@ impl RecordWriter {
         if bytes < SHARED_BYTES_MIN {
             self.output_inline();
         } else if let Some(page) = self.window.write(self.owner, &self.batch) {
-            self.output_record(SHARED, page, bytes);
+            self.output_record(Record::Shared { page, bytes });
             self.batch.clear();
         }
         self.batch.is_empty()
@@ -121,80 +99,46 @@ impl RecordWriter {
 
     fn output_inline(&mut self) {
         if let bytes @ 1.. = self.batch_bytes() {
-            self.output_record(INLINE, 0, bytes);
+            self.output_record(Record::Inline { bytes });
         }
         self.output.extend(self.batch.drain(..).filter(|part| !part.is_empty()));
     }
 
-    fn output_record(&mut self, kind: u8, page: u32, bytes: usize) {
+    fn output_record(&mut self, record: Record) {
         if self.scratch.capacity() < RECORD_BYTES {
             self.scratch.reserve(SCRATCH_BYTES);
         }
-        self.scratch.put_u32_le(page << 8 | u32::from(kind));
-        self.scratch.put_u32_le(bytes as u32);
+        self.scratch.put_slice(&record.encode());
         self.output.push(self.scratch.split().freeze());
     }
 }
 
-/// Decodes the records of a stream back into the chunks that were sent.
+/// Reads the pages that the records of one stream point to.
 #[derive(Debug)]
-pub(crate) struct RecordReader {
+pub(crate) struct PageReader {
     /// The connection's shared memory, once it has been set up.
     window: WindowSlot,
     /// The id that marks shared memory pages as belonging to this stream.
     owner: PageOwner,
-    /// Whether the stream consists of records, once its first byte has arrived.
-    has_records: Option<bool>,
-    /// The bytes from the QUIC stream that have not been decoded yet.
-    input: Bytes,
-    /// The bytes of the next record header that have arrived so far.
-    record: Vec<u8>,
-    /// The number of bytes remaining in the current inline record.
-    inline_bytes: usize,
 }
 
-impl RecordReader {
+impl PageReader {
     pub(crate) fn new(window: &WindowSlot, stream: quinn::StreamId) -> Self {
         window.get().inspect(|window| window.reclaim());
-        let (has_records, input, record, inline_bytes) = Default::default();
-        Self { window: Arc::clone(window), owner: stream.into(), has_records, input, record, inline_bytes }
+        Self { window: Arc::clone(window), owner: stream.into() }
     }
 
-    /// Supplies the next bytes of the stream. Call this only after [`pop`](Self::pop) has returned `None`.
-    pub(crate) fn push(&mut self, input: Bytes) {
-        let is_record = || self.window.get().is_some() && matches!(input.first(), Some(&(INLINE | SHARED)));
-        self.has_records.get_or_insert_with(is_record);
-        self.input = input;
+    pub(crate) fn has_window(&self) -> bool {
+        self.window.get().is_some()
     }
 
-    /// The next chunk, or `None` if more input is needed.
-    pub(crate) fn pop(&mut self) -> Result<Option<Bytes>, FrameError> {
-        while !self.input.is_empty() {
-            let Some(window) = self.window.get().filter(|_| self.has_records == Some(true)) else {
-                return Ok(Some(std::mem::take(&mut self.input)));
-            };
-            if self.inline_bytes > 0 {
-                let chunk = self.input.split_to(self.inline_bytes.min(self.input.len()));
-                self.inline_bytes -= chunk.len();
-                return Ok(Some(chunk));
-            }
-            self.record.put((&mut self.input).take(RECORD_BYTES - self.record.len()));
-            let [kind, p0, p1, p2, b0, b1, b2, b3] = self.record[..] else { break };
-            let (page, bytes) =
-                (u32::from_le_bytes([p0, p1, p2, 0]), u32::from_le_bytes([b0, b1, b2, b3]) as usize);
-            self.record.clear();
-            let invalid = FrameError::SharedMemory { page, bytes };
-            match kind {
-                INLINE => self.inline_bytes = bytes,
-                SHARED => return window.read(self.owner, page, bytes).map(Some).ok_or(invalid),
-                _ => return Err(invalid),
-            }
-        }
-        Ok(None)
+    pub(crate) fn read(&self, page: u32, bytes: usize) -> Result<Bytes, FrameError> {
+        let read = self.window.get().and_then(|window| window.read(self.owner, page, bytes));
+        read.ok_or(FrameError::SharedMemory { page, bytes })
     }
 }
 
-impl Drop for RecordReader {
+impl Drop for PageReader {
     fn drop(&mut self) {
         self.window.get().inspect(|window| window.close_stream(self.owner));
     }

@@ -7,6 +7,8 @@ mod frames;
 mod gaps;
 mod handshake;
 mod identity;
+mod lanes;
+mod payloads;
 mod peer_sockets;
 #[cfg(target_os = "linux")]
 mod shared_memory;

@@ -6,16 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
 use rkyv::util::AlignedVec;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
-use windlass_common::rng::{Rng, RngPurpose};
-use windlass_transport::{FrameError, FrameReceiver, FrameSender, Limits, Priority};
+use windlass_transport::{FrameError, Limits};
 
+use super::payloads::{MIB, payload, stream, transfer, transfer_frames_of_any_form};
 use super::support::{Pair, bounded, pair};
 
-const MIB: usize = 1 << 20;
 /// The size of the shared memory for one direction, in bytes.
 const WINDOW: usize = 2 * MIB;
 
@@ -26,64 +24,10 @@ async fn connected(windows: usize) -> Pair {
     pair
 }
 
-/// Opens a stream, and returns the sender and receiver of each direction: first to the server, then to the
-/// worker.
-async fn stream(pair: &Pair) -> [(FrameSender, FrameReceiver); 2] {
-    let (mut up, down) = pair.opened.open_stream(Priority::Normal).await.unwrap();
-    up.send(b"frame", []).await.unwrap();
-    let (reply, mut request) = pair.accepted.accept_stream().await.unwrap();
-    read(&mut request, &[]).await;
-    [(up, request), (reply, down)]
-}
-
-/// Bytes with long runs of zeros.
-fn payload(len: usize) -> Bytes {
-    (0..len).map(|at| if at / 5000 % 3 == 1 { 0 } else { ((at + len) % 251) as u8 }).collect()
-}
-
-async fn read(receiver: &mut FrameReceiver, expected: &[u8]) {
-    assert_eq!(receiver.header(5, &mut AlignedVec::new()).await.unwrap().unwrap(), b"frame");
-    assert!(receiver.with_payload(expected.len(), &mut Vec::new(), |found| found == expected).await.unwrap());
-}
-
-async fn transfer((sender, receiver): &mut (FrameSender, FrameReceiver), len: usize) {
-    let payload = payload(len);
-    tokio::join!(sender.send(b"frame", [payload.clone()]), read(receiver, &payload)).0.unwrap();
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn frames_of_any_form_arrive_on_concurrent_streams() {
-    let (pair, mut tasks) = (connected(1).await, Vec::new());
-    for seed in 0..4 {
-        for (mut sender, mut receiver) in stream(&pair).await {
-            let mut rng = Rng::new(seed, RngPurpose::Simulation(0));
-            let payloads =
-                Vec::from_iter((0..46).map(|index| payload(rng.below(1 << (index % 23)) as usize)));
-            let expected = payloads.clone();
-            if seed == 0 {
-                sender.omit_zeros();
-            }
-            tasks.push(tokio::spawn(async move {
-                for mut back in payloads {
-                    let front = back.split_to(back.len() / 3);
-                    if rng.below(2) == 0 {
-                        let staged = sender.stage(&[&front, &back]);
-                        sender.send(b"frame", [staged]).await.unwrap();
-                    } else {
-                        sender.begin(b"frame", [front]).await.unwrap();
-                        sender.chunk(back).await.unwrap();
-                        sender.end().unwrap();
-                    }
-                }
-            }));
-            tasks.push(tokio::spawn(async move {
-                for payload in expected {
-                    read(&mut receiver, &payload).await;
-                }
-            }));
-        }
-    }
-    bounded(join_all(tasks)).await.into_iter().for_each(Result::unwrap);
+    let pair = connected(1).await;
+    transfer_frames_of_any_form(&pair).await;
     let (worker, server) = (pair.opened.stats(), pair.accepted.stats());
     assert!(worker.shared_memory > WINDOW as u64);
     assert_eq!((worker.shared_memory, worker.payload_sent), (server.shared_memory, server.payload_received));
@@ -148,4 +92,19 @@ async fn neither_side_waits_forever_for_the_other_half_of_the_offer() {
     pair.opened.close(0, "gone");
     bounded(offer).await.unwrap();
     assert_eq!(pair.opened.stats().shared_memory, 0);
+}
+
+#[tokio::test]
+async fn a_delayed_payload_survives_the_end_of_its_stream() {
+    let pair = connected(1).await;
+    let ([_, (mut first, mut reader)], [_, (mut second, _unread)]) =
+        (stream(&pair).await, stream(&pair).await);
+    pair.client.set_link_latency(Some("20ms".parse().unwrap()));
+    first.send(b"frame", [Bytes::from(vec![1; 20_000])]).await.unwrap();
+    first.finish().unwrap();
+    first.received(Duration::from_secs(60)).await.unwrap();
+    // The delay reads ahead, to the end of the stream.
+    reader.header(5, &mut AlignedVec::new()).await.unwrap();
+    second.send(b"frame", [Bytes::from(vec![2; 20_000])]).await.unwrap();
+    assert_eq!(reader.with_payload(20_000, &mut Vec::new(), |bytes| bytes[0]).await.unwrap(), 1);
 }

@@ -276,6 +276,7 @@ fn every_public_async_fn_has_known_bound() {
         "resolve_all",
         "received",
         "accept_shared_memory",
+        "open_lanes",
     ];
     let by_stall_timeout = [
         "send",
