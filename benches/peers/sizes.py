@@ -44,11 +44,12 @@ while True:
 
 @dataclass(frozen=True)
 class System:
-    """DDP, or Windlass with a strategy and flags."""
+    """DDP, or Windlass with a strategy and flags. With flags, the DDP script runs under Windlass."""
 
     way: str = "average"
     flags: str = ""
     server_nodes: int = 0
+    network_threads: int | None = None
     # The virtual environment of another installation.
     environment: Path | None = None
 
@@ -56,8 +57,12 @@ class System:
         """The flags of the launcher."""
         return self.flags.split() + (["--server-nodes", str(self.server_nodes)] if self.server_nodes else [])
 
+    def variables(self) -> list[str]:
+        """The environment variables of each node."""
+        return [f"WINDLASS_NETWORK_THREADS={self.network_threads}"] if self.network_threads else []
+
     def __str__(self) -> str:
-        return " ".join([self.way, *self.arguments()]) + (
+        return " ".join([*self.variables(), self.way, *self.arguments()]) + (
             f" in {self.environment}" if self.environment else ""
         )
 
@@ -65,6 +70,7 @@ class System:
 DDP, AVERAGE, GRADIENTS = System("ddp"), System(), System("gradients")
 BF16, INT8 = (f"--push-codec {codec} --pull-codec {codec}" for codec in ("bf16", "int8"))
 ONE_SERVER = System(flags="--servers 1")
+ASYNC, IN_FLIGHT = "--mode async", "--mode async --in-flight 2"
 
 
 @dataclass(frozen=True)
@@ -78,6 +84,7 @@ class Case:
     steps: int = 8
     tcp: str = "bbr"
     has_competitor: bool = False
+    script_flags: str = ""
 
 
 def _long_link(loss_percent: float) -> Case:
@@ -88,12 +95,24 @@ def _shared_link(mbit: int) -> Case:
     return Case(2, Network(2, mbit, 80), [ONE_SERVER], steps=mbit // 5, tcp="cubic", has_competitor=True)
 
 
+def _computing(*systems: System, script_flags: str = "") -> Case:
+    """A step takes about as long as its exchange."""
+    network = Network(2, 1000, burst_kib=128)
+    return Case(12, network, list(systems), tcp="cubic", script_flags=f"--device-ms 600 {script_flags}")
+
+
 CASES = {
     "one-node": Case(25, Network(1)),
     "six-nodes": Case(2, Network(6, 60, burst_kib=128), workers=6, steps=5, tcp="cubic"),
     "three-per-node": Case(2, Network(2, 60, burst_kib=128), workers=6, steps=5, tcp="cubic"),
     "gigabit": Case(25, Network(2, 1000, burst_kib=128), tcp="cubic"),
     "two-nodes": Case(25, Network(2)),
+    "network-threads": Case(25, Network(2), [DDP, System(network_threads=1), System(network_threads=4)]),
+    "overlap": _computing(
+        AVERAGE, DDP, System("gradients", ASYNC), System("gradients", f"{ASYNC} --overlap")
+    ),
+    "in-flight": _computing(AVERAGE, System("gradients", IN_FLIGHT), script_flags="--clips"),
+    "in-flight-ddp": _computing(System("ddp", "--mode sync"), System("ddp", IN_FLIGHT)),
     "four-workers": Case(25, Network(1), workers=4),
     "gradients": Case(25, Network(1), [DDP, GRADIENTS]),
     "two-nodes-other": Case(25, Network(2), [DDP, GRADIENTS, System(flags=BF16)]),
@@ -121,7 +140,9 @@ def commands(case: Case, system: System) -> list[list[str]]:
     python, windlass = sys.executable, "windlass"
     if system.environment:
         python, windlass = (str(system.environment / "bin" / name) for name in ("python", "windlass"))
-    script = ["--", python, str(SCRIPT), system.way, str(case.millions), str(case.steps)]
+    module = ["-m", "windlass"] if system.way == "ddp" and system != DDP else []
+    script = ["--", python, *module, str(SCRIPT), system.way, str(case.millions), str(case.steps)]
+    script += case.script_flags.split()
     flags = ["--workers", str(case.workers), *system.arguments()]
     if case.network.nodes == 1 and system == DDP:
         torchrun = ["-m", "torch.distributed.run", "--nproc-per-node", str(case.workers)]
@@ -137,7 +158,7 @@ def commands(case: Case, system: System) -> list[list[str]]:
         else:
             join = [windlass, "join", "run", "--host", networks.address(node), "--connect-timeout", "2min"]
             command = [f"WINDLASS_RANK={rank}", *join, *flags, *script]
-        result.append([*networks.on_node(node), "env", *command])
+        result.append([*networks.on_node(node), "env", *system.variables(), *command])
     return result
 
 
@@ -155,7 +176,7 @@ def resident_gigabytes() -> float:
 
 
 def train(case: Case, system: System, directory: Path) -> dict[str, float]:
-    """Trains once, and returns the time per step and the peak memory."""
+    """Trains once, and returns the time and the CPU time per step, and the peak memory."""
     log, peak, deadline = directory / "log", 0.0, time.monotonic() + TIMEOUT_S
     with log.open("w") as file:
         ranks = [
@@ -169,7 +190,18 @@ def train(case: Case, system: System, directory: Path) -> dict[str, float]:
     seconds = re.search(r"seconds per step: ([\d.]+)", log.read_text())
     if seconds is None or set(codes) != {0}:
         sys.exit(f"{log.read_text()}\n{system} has failed or timed out, with exit codes {codes}")
-    return {"s per step": float(seconds[1]), "GB at most": peak}
+    return {"s per step": float(seconds[1]), "GB at most": peak} | cpu_times(log.read_text())
+
+
+def cpu_times(log: str) -> dict[str, float]:
+    """The CPU time per step of all threads, and of the busiest ones. A script's thread does some I/O too."""
+    threads = json.loads(re.findall(r"CPU ms per step: ({.*?})", log)[0])
+    scripts = {name for name in threads if name.startswith(("python", "pt_main"))}
+    return {
+        "CPU ms": sum(threads.values()),
+        "in a script's thread": max(threads[name] for name in scripts),
+        "in the busiest other thread": max(threads[name] for name in threads.keys() - scripts),
+    }
 
 
 def train_beside_tcp(case: Case, system: System, directory: Path) -> dict[str, float]:

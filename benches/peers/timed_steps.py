@@ -1,14 +1,17 @@
 """Times the steps of a model that has many parameters and almost no computation, as on a fast GPU.
 
-    python timed_steps.py ddp|average|gradients MILLIONS STEPS
+    python timed_steps.py ddp|average|gradients MILLIONS STEPS [--device-ms MS] [--clips]
 
 `sizes.py` starts it, as a rank of DDP or as a worker of Windlass with that `share=`.
 """
 
+import argparse
+import json
 import os
 import statistics
 import sys
 import time
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -19,17 +22,40 @@ WIDTH = 1000
 
 
 class Residual(nn.Linear):
-    """A layer with a million parameters."""
+    """A layer with a million parameters, which waits as if a GPU were computing it."""
+
+    def __init__(self, device_s: float) -> None:
+        super().__init__(WIDTH, WIDTH)
+        self.device_s = device_s
 
     def forward(self, input: torch.Tensor) -> torch.Tensor:
         """Adds a small correction to the input."""
-        return input + 0.1 * super().forward(input).tanh()
+        output = super().forward(input)
+        if self.device_s:
+            time.sleep(self.device_s / 3)
+            output.register_hook(lambda _: time.sleep(2 * self.device_s / 3))
+        return input + 0.1 * output.tanh()
 
 
-def main(way: Any, millions: int, steps: int) -> None:
-    """Prints the median time of a step."""
+def thread_times_ms() -> dict[str, float]:
+    """The CPU time of each thread of all visible processes, by its name and id."""
+    times = {}
+    for task in Path("/proc").glob("[0-9]*/task/*"):
+        try:
+            name, nanoseconds = (
+                (task / "comm").read_text().strip(),
+                (task / "schedstat").read_text().split()[0],
+            )
+        except OSError:
+            continue  # The thread has exited.
+        times[f"{name}:{task.name}"] = int(nanoseconds) / 1e6
+    return times
+
+
+def main(way: Any, millions: int, steps: int, device_ms: float, clips: bool) -> None:
+    """Prints the median time of a step, and the mean CPU time of each thread."""
     torch.set_num_threads(1)
-    model: nn.Module = nn.Sequential(*(Residual(WIDTH, WIDTH) for _ in range(millions)))
+    model: nn.Module = nn.Sequential(*(Residual(device_ms / 1000 / millions) for _ in range(millions)))
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4, fused=True)
     if way == "ddp":
         torch.distributed.init_process_group("gloo")
@@ -39,20 +65,32 @@ def main(way: Any, millions: int, steps: int) -> None:
 
         windlass.torch.join(model, optimizer, share=way)
     seconds = []
-    for _ in range(WARM_UP_STEPS + steps):
+    for step in range(WARM_UP_STEPS + steps):
+        if step == WARM_UP_STEPS:
+            before = thread_times_ms()
         began = time.perf_counter()
         optimizer.zero_grad()
         model(torch.randn(2, WIDTH)).square().mean().backward()
+        if clips:
+            nn.utils.clip_grad_norm_(model.parameters(), 1)
         optimizer.step()
         seconds.append(time.perf_counter() - began)
+    used = {name: (ms - before.get(name, 0)) / steps for name, ms in thread_times_ms().items()}
+    print(f"CPU ms per step: {json.dumps(used)}\n", end="", flush=True)
     print(f"seconds per step: {statistics.median(seconds[WARM_UP_STEPS:])}", flush=True)
-    if way == "ddp":
+    if way != "ddp":
+        windlass.torch.finish(model)
+    elif "windlass" not in sys.modules:
         # On a lossy link, gloo can hang while it shuts down.
         torch.distributed.barrier()
         os._exit(0)
-    else:
-        windlass.torch.finish(model)
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], int(sys.argv[2]), int(sys.argv[3]))
+    parser = argparse.ArgumentParser()
+    parser.add_argument("way")
+    parser.add_argument("millions", type=int)
+    parser.add_argument("steps", type=int)
+    parser.add_argument("--device-ms", type=float, default=0)
+    parser.add_argument("--clips", action="store_true")
+    main(**vars(parser.parse_args()))

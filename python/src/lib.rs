@@ -353,12 +353,13 @@ impl Client {
         variable: usize,
         gradient: PyReadonlyArray1<'_, f32>,
         examples: u32,
+        loss: f32,
         lr: f32,
     ) -> PyResult<()> {
         let gradient = Bytes::from_owner(LentBytes::new(&gradient)?);
         self.call(py, |joined| {
             if joined.overlapped.is_none() && joined.client.plan().training.overlap {
-                let work = joined.batch(examples, f32::NAN);
+                let work = joined.batch(examples, loss);
                 joined.overlapped = Some(OverlappedPush::begin(&mut joined.client, work, Some(lr))?);
             }
             if let Some(push) = &mut joined.overlapped {
@@ -686,6 +687,11 @@ impl Client {
         self.watch.take_lateness()
     }
 
+    /// Declares that each step is computed during the previous step's push.
+    fn compute_ahead(&self, py: Python<'_>) -> PyResult<()> {
+        self.call(py, |joined| joined.client.compute_ahead())
+    }
+
     /// Records that training starts waiting for a background push.
     fn catch_up(&self) {
         self.timeline.end_overlap(Instant::now());
@@ -695,6 +701,9 @@ impl Client {
     fn waited(&self, seconds: f64) {
         if let Some(joined) = &mut *self.inner.lock() {
             joined.waited += Duration::from_secs_f64(seconds.max(0.0));
+            joined.add_group_waits(self.pace.lock().take_group_waits());
+            // The wait is no part of the next emulated step.
+            self.pace.lock().begin();
         }
     }
 
@@ -716,8 +725,16 @@ impl Client {
     }
 
     /// Records that this worker has the final parameters.
-    fn report_finished(&self, py: Python<'_>, steps: u64, coupled_steps: u64) -> PyResult<()> {
-        self.call(py, |joined| joined.client.reach(Milestone::Finished { steps, coupled_steps }))
+    fn report_finished(
+        &self,
+        py: Python<'_>,
+        steps: u64,
+        coupled_steps: u64,
+        overlaps: bool,
+    ) -> PyResult<()> {
+        self.call(py, |joined| {
+            joined.client.reach(Milestone::Finished { steps, coupled_steps, overlaps: Some(overlaps) })
+        })
     }
 
     /// Leaves a run that is over.

@@ -26,7 +26,8 @@ impl Pace {
             Emulation::new(client.plan(), client.worker(), Step(0)).reporting_to(client.timeline());
         let plan = client.plan();
         let is_federated_script = plan.training.share.is_some() && plan.mode.local().is_some();
-        let push_ends_step = plan.training.interval.is_none() && !is_federated_script;
+        let push_ends_step =
+            plan.training.interval.is_none() && plan.mode.in_flight() == 1 && !is_federated_script;
         Self { begun: emulation.begin(), emulation, push_ends_step, group_waits: Duration::ZERO }
     }
 
@@ -133,7 +134,7 @@ impl Joined {
         self.client.report_step(work)
     }
 
-    fn add_group_waits(&mut self, waited: Duration) {
+    pub(crate) fn add_group_waits(&mut self, waited: Duration) {
         self.waited += waited;
         self.waited_for_groups += waited;
     }
@@ -161,10 +162,13 @@ impl Joined {
         (pace, in_background): (&Mutex<Pace>, bool),
         call: impl FnOnce(&mut BlockingClient) -> Result<T, ClientError>,
     ) -> Result<T, ClientError> {
-        if let pace @ Pace { push_ends_step: true, .. } = &mut *pace.lock() {
-            pace.end();
+        // In the background, this would wait for the lock until the next emulated step has ended.
+        if !in_background {
+            if let pace @ Pace { push_ends_step: true, .. } = &mut *pace.lock() {
+                pace.end();
+            }
+            self.add_group_waits(pace.lock().take_group_waits());
         }
-        self.add_group_waits(pace.lock().take_group_waits());
         let before = Instant::now();
         let pushed = call(&mut self.client)?;
         self.ended = Instant::now();

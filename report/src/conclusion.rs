@@ -11,6 +11,7 @@ use windlass_common::metric::Direction;
 use crate::data::{Comparison, Cost, Sweep};
 use crate::format::{Unit, compact_percent, format_mean, format_value, join_list, pluralize, with_commas};
 use crate::metric::{describe_goal, describe_target, metric_label, unit_of};
+use crate::overlap::describe_overlap;
 use crate::ranking::{COST_MARGIN, Entry, Verdict, describe_metric_margin, metric_margin, rank};
 use crate::series::{Series, describe_outcome, series};
 use crate::settings::row_names;
@@ -81,6 +82,7 @@ pub(crate) fn conclusion(comparison: &Comparison) -> Vec<String> {
         }
     }
     sentences.extend(describe_lockstep(comparison, &all));
+    sentences.extend(describe_overlap(comparison, &all));
     sentences.extend(describe_clients(comparison, &all));
     let metric = comparison.shown_metric();
     if comparison.target_is_default {

@@ -291,6 +291,8 @@ pub struct RunResult {
     pub examples_unevaluated: u64,
     /// The steps in which rank 0 waited in the script's own collectives although its mode did not need it, and all its steps.
     pub coupled_steps: (u64, u64),
+    /// For a script that communicates in every step, whether it has computed meanwhile.
+    pub overlaps: Option<bool>,
     /// The traffic before a script's first step, which distributes the initial model.
     pub setup_bytes: Option<u64>,
     /// The throughput since the start of training, in applied examples per second.

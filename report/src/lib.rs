@@ -15,6 +15,7 @@ mod html;
 pub mod live;
 mod metric;
 mod narrative;
+mod overlap;
 mod privacy;
 mod ranking;
 mod series;

@@ -88,6 +88,7 @@ def test_the_model_file_has_every_step_of_every_worker(workspace, workers, flags
     "flags",
     [
         "--mode async",
+        "--mode ssp --staleness 1 --in-flight 2",
         pytest.param("--mode ssp --staleness 1", marks=slow),
         pytest.param("--mode async --sync-every 3", marks=slow),
         pytest.param(
@@ -114,7 +115,7 @@ def test_every_step_counts_between_the_script_s_own_collectives(workspace, flags
     assert workspace.summary()["examples"] == 40
     # The asynchronous modes add up the updates. DiLoCo averages them, which gives 10. With
     # `--in-flight 2`, a step that is taken during a transfer counts half, which gives at least 5.
-    expected = pytest.approx(7.5, abs=2.5) if "--in-flight" in flags else 20
+    expected = pytest.approx(7.5, abs=2.5) if "diloco" in flags else 20
     assert workspace.model()["weight"].tolist() == [[expected] * 2]
 
 

@@ -202,7 +202,7 @@ fn adapt(command: &str, flag: Arg) -> Arg {
         }
         ("flower", "mode") => flag.default_value("fedavg"),
         ("flower", "clients") => described(flag, "Number of clients (supernodes) [default: 10]"),
-        ("flower" | "machine", "nproc_per_worker") => flag.hide(true),
+        ("flower" | "machine", "nproc_per_worker" | "overlap") => flag.hide(true),
         ("flower", "command") => flag.hide(true),
         ("compare", "lr") => described(flag, "Learning rate, or auto to tune it for each mode [default: 0.1 for sgd]")
             .long_help(

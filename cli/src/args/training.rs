@@ -114,7 +114,7 @@ pub(crate) struct ClusterFlags {
     pub(crate) processes: ProcessFlags,
     /// Number of parameter servers [default: 2]
     ///
-    /// With --hosts or under a scheduler, the default is one server per node. A model that is too small to split gets
+    /// With --hosts or under a scheduler, the default is one server per node. A small model gets
     /// fewer.
     #[arg(long, value_name = "N")]
     pub(crate) servers: Option<u32>,
@@ -256,4 +256,10 @@ pub(crate) struct CompressionFlags {
     /// Do not overlap communication with computation layer by layer; the result is the same
     #[arg(long)]
     pub(crate) no_overlap: bool,
+    /// In asynchronous modes, send a PyTorch script's gradients during its backward pass
+    ///
+    /// Each backward() must be followed directly by optimizer.step(), without accumulation, clipping or scaling.
+    /// `compare` does this by default if the script allows it. For other scripts, use --in-flight 2.
+    #[arg(long, conflicts_with = "no_overlap")]
+    pub(crate) overlap: bool,
 }

@@ -8,7 +8,7 @@ use crate::error::{Failure, Outcome};
 
 const OWN_CHECKPOINTS: &str = "the script saves and loads its own checkpoints";
 /// The flags that would have no effect, and why.
-const IGNORED_FLAGS: [(&str, &str); 8] = [
+const IGNORED_FLAGS: [(&str, &str); 9] = [
     ("init-from", OWN_CHECKPOINTS),
     ("checkpoints", OWN_CHECKPOINTS),
     ("keep", OWN_CHECKPOINTS),
@@ -17,6 +17,7 @@ const IGNORED_FLAGS: [(&str, &str); 8] = [
     ("target", "the script evaluates its own model"),
     ("sampler", "every worker takes part in every round"),
     ("no-overlap", "the script decides when its collectives start"),
+    ("overlap", "the script runs its own optimizer, so only `--in-flight 2` can hide its exchange"),
 ];
 /// The stall timeout exceeds the script's own by this many seconds, so that the script reports the error.
 const STALL_MARGIN_S: u64 = 60;

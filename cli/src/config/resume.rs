@@ -183,6 +183,7 @@ impl RunConfig {
         set(has("stall-timeout"), &mut cluster.stall_deadline_s, flags.stall_timeout);
         set(has("no-shared-memory"), &mut plan.topology.shared_memory, false);
         set(has("no-overlap"), &mut plan.training.overlap, false);
+        set(has("overlap"), &mut plan.training.overlap, true);
         set(has("checkpoint-every"), &mut plan.checkpoints.every, self.checkpoints.every);
         set(has("checkpoint-every"), &mut plan.checkpoints.adaptive, false);
         set(has("keep"), &mut plan.checkpoints.keep, self.checkpoints.keep);

@@ -140,6 +140,7 @@ pub(super) const RULES: &[Rule] = &[
     rule("push-codec",         All,             ANY,       Keeps(|c, p| c.settings.compression.push_codec == p.codecs.push)),
     rule("pull-codec",         All,             ANY,       Keeps(|c, p| c.settings.compression.pull_codec == p.codecs.pull)),
     rule("no-overlap",         All,             ANY,       Changes).dense_only(),
+    rule("overlap",            Script,          &[Async, Ssp, Softsync, Batchsync], Changes),
 
     rule("clients",            NoScript,        ANY,       Keeps(|c, p| c.settings.federated.clients.is_none_or(|n| n == p.clients.count))).not_for_ratings(),
     rule("partition",          All,             ANY,       Keeps(|c, p| c.settings.federated.partition == p.clients.partition)).not_for_ratings(),

@@ -30,6 +30,7 @@ pub(crate) struct LaunchOptions {
     pub(crate) restarts: u32,
     /// The number of processes of a script in each worker, if they form a process group.
     pub(crate) nproc_per_worker: Option<u32>,
+    pub(crate) overlap: OverlapRequest,
     /// How long each process tries to reach the coordinator.
     pub(crate) connect_timeout_s: u64,
     /// The value of the plan's ranking metric at which the run stops.
@@ -53,6 +54,18 @@ pub(crate) struct LaunchOptions {
     pub(crate) is_compared: bool,
 }
 
+/// Whether a script whose optimizer runs on the servers sends its gradients during the backward pass.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum OverlapRequest {
+    /// Only if it passes `overlap=True`.
+    #[default]
+    IfScriptAsks,
+    /// If its first step meets the conditions.
+    IfPossible,
+    Required,
+}
+
 impl LaunchOptions {
     /// The options of a run on this machine.
     pub(crate) fn from_flags(flags: &TrainFlags, started: SystemTime) -> Self {
@@ -60,6 +73,11 @@ impl LaunchOptions {
             checkpoints: flags.checkpoints.clone(),
             restarts: flags.restarts,
             nproc_per_worker: flags.source.training.cluster.processes.nproc_per_worker,
+            overlap: if flags.source.training.compression.overlap {
+                OverlapRequest::Required
+            } else {
+                OverlapRequest::IfScriptAsks
+            },
             connect_timeout_s: flags.connect_timeout,
             target: flags.target,
             time_limit: None,
@@ -79,6 +97,7 @@ impl LaunchOptions {
     pub(crate) fn unstored_arguments(&self) -> String {
         self.target.map(|target| format!(" --target {target}")).unwrap_or_default()
             + &self.nproc_per_worker.map(|count| format!(" --nproc-per-worker {count}")).unwrap_or_default()
+            + if self.overlap == OverlapRequest::Required { " --overlap" } else { "" }
             + self.cluster.as_ref().map_or("", |cluster| &cluster.arguments)
     }
 }

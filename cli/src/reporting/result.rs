@@ -41,6 +41,7 @@ impl RunRecord {
                 .final_evaluation()
                 .map_or(0, |last| summary.examples.saturating_sub(last.examples)),
             coupled_steps: self.timeline.coupled_steps,
+            overlaps: self.overlaps(),
             setup_bytes: self
                 .started_us()
                 .filter(|_| !self.timeline.ready_us.is_empty())
@@ -57,6 +58,21 @@ impl RunRecord {
             client_contributions: self.contributions(summary),
             curve,
         }
+    }
+
+    fn overlaps(&self) -> Option<bool> {
+        /// DDP's first bucket has 1 MiB, so a smaller model is exchanged after the backward pass.
+        const FIRST_BUCKET_PARAMETERS: u64 = 1 << 18;
+        if self.plan.is_process_group() && self.plan.is_averaging() {
+            return self
+                .timeline
+                .initial_model
+                .as_ref()
+                .map(|model| model.parameters > FIRST_BUCKET_PARAMETERS);
+        }
+        self.timeline
+            .overlaps
+            .filter(|_| self.plan.mode.local().is_none() && self.plan.training.interval.is_none())
     }
 
     fn curve(&self) -> Vec<LearningCurvePoint> {

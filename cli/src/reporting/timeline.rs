@@ -31,6 +31,8 @@ pub(super) struct Timeline {
     pub(super) finished_us: Option<u64>,
     /// The steps in which rank 0 has waited in the script's own collectives, and all its steps.
     pub(super) coupled_steps: (u64, u64),
+    /// Whether rank 0 has computed during its exchanges, if it has reported that.
+    pub(super) overlaps: Option<bool>,
     /// When the run last stopped or rolled back before it started again.
     pub(super) restarted_us: u64,
     stopped_us: u64,
@@ -97,7 +99,8 @@ impl Timeline {
                 self.ready_us.push(at_us);
                 self.initial_model = self.initial_model.take().or(model);
             }
-            Milestone::Finished { steps, coupled_steps } => {
+            Milestone::Finished { steps, coupled_steps, overlaps } => {
+                self.overlaps = overlaps;
                 (self.finished_us, self.coupled_steps) = (Some(at_us), (coupled_steps, steps))
             }
         }

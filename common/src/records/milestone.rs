@@ -14,8 +14,9 @@ pub enum Milestone {
     /// The worker is about to take its first step. Rank 0 describes its model, unless that is sharded.
     Ready { model: Option<InitialModel> },
     /// Rank 0 has the final parameters. In `coupled_steps` of its `steps`, it has waited for the other workers in the
-    /// script's own collectives, which its mode did not require.
-    Finished { steps: u64, coupled_steps: u64 },
+    /// script's own collectives, which its mode did not require. `overlaps` is whether it has computed while its
+    /// gradients or updates were sent, which earlier versions did not record.
+    Finished { steps: u64, coupled_steps: u64, overlaps: Option<bool> },
 }
 
 /// The trainable parameters that a script starts with.

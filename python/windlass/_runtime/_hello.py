@@ -16,6 +16,7 @@ class Hello:
     # --sync-every, as either a number of steps or a time.
     every_steps: int | None
     every_seconds: int | None
+    # Whether the run uses --in-flight 2.
     syncs_in_background: bool
     # The epochs of a federated round, unless the run uses --sync-every.
     local_epochs: int
@@ -50,6 +51,8 @@ class Hello:
     is_compressed: bool
     # False with --no-overlap.
     overlaps: bool
+    # "required" with --overlap, "if_possible" under `windlass compare`, and otherwise "if_script_asks".
+    overlap_request: str
     keeps_checkpoints: bool
     # Whether every push waits for one from each other worker.
     is_lockstep: bool

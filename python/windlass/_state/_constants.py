@@ -38,6 +38,7 @@ class Constants:
         self._in_memory = {name: flat.copy() for name, flat in contents.items() if self._file is None}
         # A flat buffer for pushes, which stays zero for the constants.
         self.update = np.zeros(variables.layout.size, np.float32) if self._file is None else self._map(-1)
+        self._spares: list[Flat] = []
         self._find_moving()
 
     def release(self, names: Iterable[str]) -> None:
@@ -66,6 +67,12 @@ class Constants:
             for span in self.spans:
                 flat[span] = moving[span]
         return flat
+
+    def spare(self, in_use: Flat | None = None) -> Flat:
+        """Like `buffer`, but reuses one of an earlier call, because new memory is slow to touch."""
+        if all(spare is in_use for spare in self._spares):
+            self._spares.append(self.buffer())
+        return next(spare for spare in self._spares if spare is not in_use)
 
     def views(self, flat: Flat, without: Collection[str] = ()) -> Named:
         """Returns the moving variables in a buffer by name."""

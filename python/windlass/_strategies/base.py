@@ -60,7 +60,9 @@ class Strategy(abc.ABC):
         self._load_steps: set[int] = set()
         self._own_steps = 0
         self._is_prepared = False
-        # Metrics that are held back while gradients are sent during a backward pass. None at all other times.
+        # Whether the script has computed while its gradients or updates were being sent.
+        self.has_overlapped = False
+        # Metrics that are held back during such an exchange. None at all other times.
         self._deferred_metrics: dict[str, float] | None = None
         # The result of a training that has ended before the script. The script's further steps are undone.
         self._stopped_at: StoppedModel | None = None
@@ -203,7 +205,7 @@ class Strategy(abc.ABC):
             self.connection.detach_history()
             self.is_finished = True
             if self._milestones is not None:
-                self._milestones.finished(self.progress.steps)
+                self._milestones.finished(self.progress.steps, self.has_overlapped)
 
     def _record_loads(self) -> None:
         """A restarted script does not know what it loaded in the steps that it has skipped."""

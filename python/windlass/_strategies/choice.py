@@ -3,6 +3,8 @@
 from .._errors import if_script_joins, refused
 from .._runtime._launcher import Launcher
 
+USE_IN_FLIGHT = "remove `--overlap`; in async and ssp, `--in-flight 2` also hides the exchange"
+
 
 def use_updates() -> str:
     """Returns the hint for a script whose optimizer cannot run on the servers."""
@@ -16,6 +18,7 @@ def choose(
     *,
     average_obstacle: str | None,
     gradients_obstacle: str | None,
+    overlap_obstacle: str | None = "it requires a PyTorch script",
 ) -> str:
     """Returns "average", "gradients" or "updates".
 
@@ -24,9 +27,10 @@ def choose(
         requested: The script's `share=`.
         average_obstacle: Why the script cannot average its gradients, or None if it can.
         gradients_obstacle: Why the servers cannot run the script's optimizer, or None if they can.
+        overlap_obstacle: Why gradients cannot be pushed during the backward pass, or None if they can.
 
     Raises:
-        Refused: If the requested strategy, or that of a run that resumes, is impossible.
+        Refused: If the requested strategy, or that of a run that resumes, or `--overlap` is impossible.
     """
     if launcher.is_released_format:
         average_obstacle = "the run began with another strategy"
@@ -41,6 +45,12 @@ def choose(
             f"join() got share={requested!r}", hint='use "auto", "average", "gradients" or "updates"'
         )
     share = launcher.share if requested == "auto" else requested
+    if launcher.overlap_request == "required":
+        if launcher.syncs_in_background:
+            raise refused("`--overlap` has no effect with `--in-flight 2`", hint="remove one of them")
+        other_share = 'the script uses share="updates"' if share == "updates" else None
+        if obstacle := overlap_obstacle or gradients_obstacle or other_share:
+            raise refused(f"`--overlap` is not possible: {obstacle}", hint=USE_IN_FLIGHT)
     if share is None:
         return next(name for name, obstacle in obstacles.items() if obstacle is None)
     if (obstacle := obstacles[share]) is not None:

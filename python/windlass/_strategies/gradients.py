@@ -1,18 +1,25 @@
 """The strategy "gradients": workers push their gradients, and the servers run the optimizer."""
 
+import math
 from collections.abc import Mapping
+from typing import NoReturn
 
 import numpy as np
+from numpy.typing import NDArray
 
 from .._errors import refused
 from .._state._layout import Flat, flatten
 from .._state._replica import Loss
-from .choice import use_updates
+from .._windlass import Refused
+from .choice import USE_IN_FLIGHT, use_updates
 from .pushing import Pushing
 
 
 class Gradients(Pushing):
     """The adapter calls `push` in place of the script's optimizer."""
+
+    # Whether the script has passed overlap=True.
+    has_asked_for_overlap = False
 
     def load_pulled(self) -> None:
         super().load_pulled()
@@ -49,11 +56,31 @@ class Gradients(Pushing):
         zeros = {name: self._constants.update[places[name]] for name in self._constants.checksums}
         return zeros | {name: self.base[places[name]] - flatten(array) for name, array in moving.items()}
 
-    def push_from(self, variable: int, gradient: Flat, examples: int, lr: float) -> None:
+    def push_from(self, variable: int, gradient: Flat, examples: int, lr: float, loss: Loss | None) -> None:
         """Sends a flat gradient early, from `variable` onward. `push` with the same buffer completes it."""
         if self._stopped_at is None:
             self._deferred_metrics = self._deferred_metrics or {}
-            self.client.push_from(variable, gradient, self._counted(examples), lr)
+            self.has_overlapped = self.launcher.overlaps
+            loss = math.nan if loss is None else float(loss)
+            self.client.push_from(variable, gradient, self._counted(examples), loss, lr)
+
+    def mean(self, value: NDArray[np.float64], weight: float, key: str) -> NDArray[np.float64]:
+        if self.has_overlapped and self._deferred_metrics is not None and self._background_push is None:
+            # The call would wait for the push, which waits for the script.
+            self.reject_overlap("windlass.mean() was called between backward() and optimizer.step()")
+        return super().mean(value, weight, key)
+
+    def reject_overlap(self, problem: str) -> NoReturn:
+        """Fails the run, because the script has broken a condition of `push_from`."""
+        request = "if_script_asks" if self.has_asked_for_overlap else self.launcher.overlap_request
+        if request == "if_possible":
+            # These words make the launcher repeat the run (cli/src/launcher/experiment/mod.rs).
+            error = Refused(f"the script does not allow overlap, because {problem}")
+        else:
+            remove = "remove overlap=True, which sends each gradient as soon as backward() computes it"
+            error = refused(problem, hint=USE_IN_FLIGHT if request == "required" else remove)
+        self.connection.abort(str(error))
+        raise error
 
     def push(self, gradients: Mapping[str, Flat] | Flat, examples: int, lr: float, loss: Loss | None) -> None:
         """Takes a step with a flat gradient for each parameter, or with one array for all variables."""
@@ -66,8 +93,11 @@ class Gradients(Pushing):
         self.after_step(examples, loss)
 
     def _after_step(self, examples: int, loss: Loss | None) -> None:
-        (pieces, lr), deferred = self._pending, self._deferred_metrics
-        self._pending, self._deferred_metrics = ([], lr), None
+        pieces, lr = self._pending
+        self._pending = [], lr
+        if self.launcher.syncs_in_background:
+            return self._push_in_background(pieces, self._counted(examples), loss, lr)
+        deferred, self._deferred_metrics = self._deferred_metrics, None
         self._before_push()
         self._push(pieces, self._counted(examples), loss, lr)
         self.load_pulled()
@@ -75,13 +105,27 @@ class Gradients(Pushing):
         if deferred:
             self.log(deferred)
 
+    def _push_in_background(self, pieces: list[Flat], examples: int, loss: Loss | None, lr: float) -> None:
+        """The next step uses the reply to the previous push, as in Downpour SGD (Dean et al., 2012)."""
+        self.client.step_alone()
+        has_reply, constants = self._wait_for_background_push(), self._constants
+        # The script may overwrite its gradients during the push.
+        for name, piece in zip(self.variables.names, pieces, strict=True):
+            if name in constants.moving:
+                constants.update[constants.moving[name]] = piece
+        if has_reply:
+            self.load_pulled()
+        # The reply will overwrite `values`.
+        loaded = self._constants.views(self.base) if has_reply else None
+        self.base = self._constants.pack(self._constants.spare(), loaded)
+        if not self._has_no_more_steps:
+            self._before_push()
+            self._push([constants.update], examples, loss, lr, in_background=True)
+        self._stop_if_asked()
+
     def _push_remainder(self) -> None:
+        self._wait_for_background_push()
         if self._deferred_metrics is not None:
-            error = refused(
-                "the last backward() was not followed by optimizer.step(), which overlap=True requires",
-                hint="call optimizer.step() after every backward(), or remove overlap=True",
-            )
-            self.connection.abort(str(error))
-            raise error
+            self.reject_overlap("the last backward() was not followed by optimizer.step()")
         if not (self.has_loaded_weights or self.is_over):
             self.check_unedited()

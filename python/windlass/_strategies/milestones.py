@@ -42,7 +42,7 @@ class Milestones:
             # Otherwise this worker would train before the clock starts.
             Board(self._connection).wait_for_all("ready for the first step")
 
-    def finished(self, steps: int) -> None:
+    def finished(self, steps: int, has_overlapped: bool) -> None:
         """Call this once the replica has the final parameters."""
         if self._connection.launcher.rank == 0 and not self._connection.has_left:
-            self._connection.client.report_finished(steps, coupled_steps=0)
+            self._connection.client.report_finished(steps, coupled_steps=0, overlaps=has_overlapped)

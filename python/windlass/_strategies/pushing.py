@@ -1,5 +1,6 @@
 """What the strategies have in common in which the servers hold the model, and workers push to it."""
 
+import functools
 import math
 from collections.abc import Collection, Sequence
 from pathlib import Path
@@ -18,6 +19,7 @@ from .._state._layout import Flat, flatten
 from .._state._measures import is_finite
 from .._state._progress import Place, Position, Target
 from .._state._replica import Kind, Loss, Named, Replica
+from .background import BackgroundPush
 from .base import Strategy, shows_own_checkpoint
 from .board import Board
 from .local_state import LocalState
@@ -54,6 +56,9 @@ class Pushing(Strategy):
         self._steps_at_safe_point = self._snapshot_position.steps
         # The examples that the next push reports, if they are not also its weight.
         self._pushed_work: int | None = None
+        self._background_push: BackgroundPush | None = None
+        if self.launcher.syncs_in_background:
+            self.client.compute_ahead()
 
     @property
     def _local(self) -> LocalState:
@@ -328,6 +333,7 @@ class Pushing(Strategy):
 
     def _on_assignment(self) -> None:
         """Makes the replica's current tensors those that the next push starts from."""
+        self._wait_for_background_push()
         self._constants.release_edited()
         self.base = self._constants.pack(self._constants.buffer())
 
@@ -409,11 +415,39 @@ class Pushing(Strategy):
             return self._record_step(self.client.pull(self.values))
         examples = min(examples, _WEIGHT_MAX * self.launcher.local_epochs, _EXAMPLES_PER_PUSH_MAX)
         loss = math.nan if loss is None else float(loss)
-        self._record_step(
-            self.client.push_pull(
-                pieces, examples, loss, self.values, None, lr, in_background, self._pushed_work
-            )
+        push_pull = functools.partial(
+            self.client.push_pull,
+            pieces,
+            examples,
+            loss,
+            self.values,
+            None,
+            lr,
+            in_background,
+            self._pushed_work,
         )
+        if in_background:
+            self.has_overlapped, self._deferred_metrics = True, {}
+            self._background_push = BackgroundPush(self.client, push_pull)
+        else:
+            self._record_step(push_pull())
+
+    def _wait_for_background_push(self) -> bool:
+        """Returns whether there was such a push. Its reply is in `values` then."""
+        push, self._background_push = self._background_push, None
+        if push is not None:
+            deferred, self._deferred_metrics = self._deferred_metrics, None
+            self._record_step(push.wait())
+            if deferred:
+                self.log(deferred)
+        return push is not None
+
+    def log(self, metrics: dict[str, float]) -> None:
+        # A second value would overwrite the deferred one, so this waits for the push instead.
+        if self._background_push is not None and (deferred := self._deferred_metrics or {}).keys() & metrics:
+            self.client.log(deferred)
+            deferred.clear()
+        super().log(metrics)
 
     def _record_step(self, step: int | None) -> None:
         _exit.failure = None

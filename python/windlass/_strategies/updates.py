@@ -1,8 +1,6 @@
 """The strategy "updates": each worker runs the script's optimizers, and pushes the change that they make."""
 
 import math
-import sys
-import threading
 import time
 from collections.abc import Collection
 
@@ -16,12 +14,11 @@ from .._state._layout import Flat
 from .._state._local_tensors import SITE_DIRECTORY, LocalTensors
 from .._state._measures import is_finite
 from .._state._replica import Loss, Named, Replica
-from .._windlass import WindlassError
 from .pushing import Pushing
 from .spikes import SpikeCheck
 
-# When a background push completes, the worker continues from a weighted mean of its local parameters and the
-# servers' reply. This is the weight of the local parameters.
+# Outside async and ssp, a worker continues after a background push from a weighted mean of its parameters and
+# the servers' reply. This is the weight of the local parameters.
 _LOCAL_WEIGHT = np.float32(0.5)
 # A recovery loses what the workers have announced, so a wait for their first pulls must end.
 _START_SECONDS = 30
@@ -36,13 +33,14 @@ class Updates(Pushing):
         launcher = connection.launcher
         self._takes_local_steps = launcher.takes_local_steps or launcher.is_federated
         self._has_epoch_rounds = launcher.is_federated and not launcher.takes_local_steps
-        self._syncs_in_background = launcher.takes_local_steps and launcher.syncs_in_background
+        self._syncs_in_background = launcher.syncs_in_background
         # Local progress since the last push.
         self._local_steps, self._local_examples, self._last_sync = 0, 0, time.monotonic()
         # The value of `_local_steps` at the end of each of this round's epochs.
         self._epoch_ends: set[int] = set()
         self._loss_sum, self._loss_examples, self._batch_size = 0.0, 0, 1
-        self._background_push: threading.Thread | None = None
+        # The replica's variables as of the last background push.
+        self._sent = self.base
         # The checksums of the variables that pulls leave alone, or None before the first pull.
         self._protected: dict[str, str] | None = None
         # In lockstep, the step of this process's first pull.
@@ -146,10 +144,10 @@ class Updates(Pushing):
         elif loss is not None:
             self._loss_sum = self._loss_sum + loss * self._batch_size
             self._loss_examples += self._batch_size
-        if self._takes_local_steps:
+        if self._takes_local_steps or self._syncs_in_background:
             self.client.step_alone()
         self._check_epoch_length()
-        has_reply = self._background_push is not None and not self._background_push.is_alive()
+        has_reply = self._background_push is not None and self._background_push.is_done
         if has_reply or self._is_due():
             self._synchronize()
         if self._local_steps:
@@ -194,9 +192,13 @@ class Updates(Pushing):
     def _synchronize(self, is_last: bool = False) -> None:
         self._check_frozen(_UNFREEZE_HINT)
         self._notice_edits()
-        local = self._constants.pack(self._constants.buffer() if self._syncs_in_background else self._delta)
-        if self._merge_background_reply(local) and not (is_last or self._is_due()):
-            return
+        constants = self._constants
+        local = constants.pack(constants.spare(self._sent) if self._syncs_in_background else self._delta)
+        if self._merge_background_reply(local):
+            if self._has_no_more_steps:
+                return self._after_pull()
+            if not (is_last or self._is_due()):
+                return
         self._compute_delta(local)
         if self._spikes is not None:
             self._spikes.on_update(self._update_norm())
@@ -206,10 +208,12 @@ class Updates(Pushing):
         loss = float(self._loss_sum) / self._loss_examples if self._loss_examples else None
         self._loss_sum, self._loss_examples = 0.0, 0
         if self._syncs_in_background and not is_last:
-            self._background_push = threading.Thread(target=self._push_in_background, args=(examples, loss))
-            self._background_push.start()
+            # The rounding of a merged reply must not count as a change.
+            self._sent = self._constants.pack(local) if self.replica.rounds_parameters else local
+            self._push([self._delta], examples, loss, in_background=True)
         else:
             self._push([self._delta], examples, loss)
+        if self._background_push is None:
             self.load_pulled()
         self._after_pull()
         self._last_sync = time.monotonic()
@@ -266,12 +270,17 @@ class Updates(Pushing):
         """Mixes the reply to a background push with the local progress. Returns whether there was one."""
         if not self._wait_for_background_push():
             return False
-        note("with `--in-flight 2`, a worker averages each reply with the steps that it has taken meanwhile")
         self.base = self.values
         self._notice_pulled_constants()
-        for span in self._constants.spans:
-            local[span] *= _LOCAL_WEIGHT
-            local[span] += (1 - _LOCAL_WEIGHT) * self.values[span]
+        if self.launcher.mode in ("async", "ssp"):
+            for span in self._constants.spans:
+                local[span] -= self._sent[span]
+                local[span] += self.values[span]
+        else:
+            note("with `--in-flight 2`, a worker averages each reply with the steps that it took meanwhile")
+            for span in self._constants.spans:
+                local[span] *= _LOCAL_WEIGHT
+                local[span] += (1 - _LOCAL_WEIGHT) * self.values[span]
         self._load(local)
         self._settle()
         return True
@@ -295,23 +304,6 @@ class Updates(Pushing):
             self.client.fetch_changes(current, False)
             for place in (places[name] for name in replaced):
                 self._delta[place] += current[place] - self.base[place]
-
-    def _push_in_background(self, examples: int, loss: Loss | None) -> None:
-        try:
-            self._push([self._delta], examples, loss, in_background=True)
-        except WindlassError as error:
-            # The next call to the client raises an error in the training thread.
-            print(f"error: {error}", file=sys.stderr)
-
-    def _wait_for_background_push(self) -> bool:
-        if self._background_push is None:
-            return False
-        began = time.monotonic()
-        self.client.catch_up()
-        self._background_push.join()
-        self._background_push = None
-        self.client.waited(time.monotonic() - began)
-        return True
 
     def finish(self) -> None:
         self._notice_replaced_weights()
@@ -339,14 +331,15 @@ class Updates(Pushing):
             )
 
     def _final_edits(self) -> dict[str, Flat]:
-        if self._local_steps or self._syncs_in_background:
+        if self._local_steps:
             return {}
+        unedited = self._sent if self._wait_for_background_push() else self.base
         self._notice_edits()
         # No push follows, so its buffer is free. One variable at a time needs no mask of the whole model.
         local, edits = self._constants.pack(self._delta), {}
         ignored = {*self._protected_names(), *self.variables.statistics}
         for name, place in self._constants.moving.items():
-            np.copyto(local[place], np.nan, where=name in ignored or local[place] == self.base[place])
+            np.copyto(local[place], np.nan, where=name in ignored or local[place] == unedited[place])
             if not np.isnan(local[place]).all():
                 edits[name] = local[place]
         return edits

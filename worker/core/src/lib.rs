@@ -97,6 +97,8 @@ pub struct Worker {
     ack_policy: AckPolicy,
     /// The number of gradients computed while a push is in flight, either 0 or 1.
     lookahead: u64,
+    /// Whether pulls alternate between two buffers.
+    has_two_buffers: bool,
     /// The lineage that the worker's state belongs to.
     lineage: Option<Lineage>,
     /// The parameter versions and outstanding replies, indexed by shard.
@@ -141,6 +143,7 @@ impl Worker {
         Self {
             ack_policy,
             lookahead: 0,
+            has_two_buffers: false,
             lineage: None,
             latest_buffer: 0,
             links: vec![ShardLink::default(); shards],
@@ -171,7 +174,12 @@ impl Worker {
             "{in_flight} gradients in flight are not supported with ack policy {:?}",
             self.ack_policy
         );
-        Self { lookahead: u64::from(in_flight - 1), ..self }
+        Self { lookahead: u64::from(in_flight - 1), has_two_buffers: in_flight > 1, ..self }
+    }
+
+    /// Has all pulls go to one buffer, because the caller computes on a copy of it, such as a script's model.
+    pub fn with_one_buffer(self) -> Self {
+        Self { has_two_buffers: false, ..self }
     }
 
     /// Returns whether the worker has made its last push and is waiting for the final parameters.
@@ -207,7 +215,7 @@ impl Worker {
 
     /// Returns the index of the buffer that receives pulled parameters.
     pub fn incoming_buffer(&self) -> usize {
-        if self.lookahead == 0 { self.latest_buffer } else { 1 - self.latest_buffer }
+        if self.has_two_buffers { 1 - self.latest_buffer } else { self.latest_buffer }
     }
 
     /// Returns whether the gradient computed during the last push is valid for the next push. If there is no

@@ -592,6 +592,18 @@ impl BlockingClient {
         Ok(())
     }
 
+    /// Declares that the caller computes each gradient during its previous push, on a copy of the parameters from
+    /// before that push. Staleness and its bound then account for that. This has an effect only with `--in-flight 2`.
+    ///
+    /// # Errors
+    /// If the client can no longer be used.
+    pub fn compute_ahead(&mut self) -> Result<(), ClientError> {
+        let client = self.client()?;
+        client.enable_pipelining();
+        client.core = client.core.clone().with_one_buffer();
+        Ok(())
+    }
+
     /// See [`Client::pipeline_state`].
     pub(crate) fn pipeline_state(&mut self) -> Result<PipelineState, ClientError> {
         Ok(self.client()?.pipeline_state())

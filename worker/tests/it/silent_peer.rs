@@ -782,6 +782,7 @@ fn each_public_call_that_waits_has_a_case() {
         "model_round",
         "applied_rounds",
         "is_disconnected",
+        "compute_ahead",
     ];
     let sources = [
         find_waiting_functions("", include_str!("../../src/client/mod.rs"), "pub async fn ", &[]),

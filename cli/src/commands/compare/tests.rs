@@ -222,7 +222,8 @@ const COMPARISON_FLAGS: [(&str, &str, &str); 14] = [
     ("sync-every", "5", "--modes diloco -- script"),
 ];
 /// The flags that `compare` never takes for a dense model, with a part of the error.
-const REJECTED_FLAGS: [(&str, &str, &str); 15] = [
+const REJECTED_FLAGS: [(&str, &str, &str); 16] = [
+    ("overlap", "", "requires a script"),
     ("metric-pattern", "(1)", "requires a script"),
     ("collect", "file", "requires a script"),
     ("nproc-per-worker", "2", "requires a script"),

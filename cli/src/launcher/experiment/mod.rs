@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 use windlass_common::exit::{Exit, FailureKind};
 use windlass_report::Outcome as RunStatus;
 
-use super::options::{LaunchOptions, Start};
+use super::options::{LaunchOptions, OverlapRequest, Start};
 use super::prepare::prepare;
 use super::signals::Interrupts;
 use crate::config::RunConfig;
@@ -19,6 +19,7 @@ use crate::evaluation::evaluator::EvalTiming;
 use crate::hosts::Cluster;
 use crate::run_dir;
 use crate::run_dir::script_files::{Collection, CollectionStep};
+use crate::ui::remark;
 use cache::Key;
 use modules::ImportedModules;
 
@@ -26,6 +27,9 @@ use modules::ImportedModules;
 const RESTARTS: u32 = 2;
 /// How long each process tries to reach the coordinator.
 const CONNECT_TIMEOUT_S: u64 = 20;
+/// What a script reports if it breaks the conditions of overlap that it has not asked for
+/// (python/windlass/_strategies/gradients.py).
+const OVERLAP_FAILURE: &str = "the script does not allow overlap";
 
 /// One run of `compare` or `reproduce`.
 #[derive(Debug)]
@@ -57,6 +61,24 @@ impl Experiment {
     /// # Errors
     /// If the run cannot start, or on an interruption. A run that diverges, fails or times out is a result.
     pub(crate) async fn run(&self, interrupts: &mut Interrupts) -> Outcome<ExperimentResult> {
+        if self.config.settings.compression.overlap {
+            return self.attempt(OverlapRequest::Required, interrupts).await;
+        }
+        let result = self.attempt(OverlapRequest::IfPossible, interrupts).await?;
+        match &result.status {
+            RunStatus::Failed { reason } if let Some((_, cause)) = reason.split_once(OVERLAP_FAILURE) => {
+                remark(&format!("note: repeating the run without overlap{cause}"));
+                self.attempt(OverlapRequest::IfScriptAsks, interrupts).await
+            }
+            _ => Ok(result),
+        }
+    }
+
+    async fn attempt(
+        &self,
+        overlap: OverlapRequest,
+        interrupts: &mut Interrupts,
+    ) -> Outcome<ExperimentResult> {
         // A script is not started just to look up its result, so its plan is not known yet.
         let (key, planned) = match self.config.workload.script() {
             Some(command) => {
@@ -81,7 +103,7 @@ impl Experiment {
         };
         let modules = ImportedModules::new()?;
         self.collect(CollectionStep::Begin(directory.clone()), interrupts).await?;
-        let status = self.launch(start, modules.file(), interrupts).await;
+        let status = self.launch(start, self.options(modules.file(), overlap), interrupts).await;
         // The next command would otherwise take what the user has saved there in the meantime for this run's.
         let status = status.inspect_err(|_| drop(self.collection.check()))?;
         self.collect(CollectionStep::End(directory.clone()), interrupts).await?;
@@ -107,10 +129,10 @@ impl Experiment {
     async fn launch(
         &self,
         start: Start,
-        modules_file: &Path,
+        options: LaunchOptions,
         interrupts: &mut Interrupts,
     ) -> Outcome<RunStatus> {
-        let run = prepare(&self.config, start, self.options(modules_file), interrupts).await?;
+        let run = prepare(&self.config, start, options, interrupts).await?;
         let status = match run.execute(interrupts).await {
             Ok(_) => RunStatus::Completed,
             Err(failure) if failure.exit == Exit::Interrupted => return Err(failure),
@@ -135,12 +157,13 @@ impl Experiment {
         interrupts.race(cluster.end_run()).await
     }
 
-    fn options(&self, modules_file: &Path) -> LaunchOptions {
+    fn options(&self, modules_file: &Path, overlap: OverlapRequest) -> LaunchOptions {
         // A script's evaluator is one of the run's processes, and ends with them.
         let can_defer = self.stop_at.is_none() && self.config.workload.script().is_none();
         LaunchOptions {
             checkpoints: None,
             restarts: RESTARTS,
+            overlap,
             nproc_per_worker: self.config.settings.cluster.processes.nproc_per_worker,
             connect_timeout_s: CONNECT_TIMEOUT_S,
             target: self.stop_at,

@@ -12,6 +12,7 @@ use super::options::ScriptOptions;
 use super::resources;
 use crate::args::ModeName;
 use crate::hosts::Hardware;
+use crate::launcher::options::OverlapRequest;
 
 /// The launcher's first message to a process.
 #[derive(Clone, Debug, Serialize)]
@@ -48,6 +49,7 @@ pub(super) struct Hello {
     is_compressed: bool,
     /// False with `--no-overlap`.
     overlaps: bool,
+    overlap_request: OverlapRequest,
     keeps_checkpoints: bool,
     /// Whether every update of the servers has one push from each worker.
     is_lockstep: bool,
@@ -119,6 +121,7 @@ impl Hello {
             is_elastic: plan.cluster.membership != Membership::Fixed,
             is_compressed: [plan.codecs.push, plan.codecs.pull] != [Codec::F32; 2],
             overlaps: plan.training.overlap,
+            overlap_request: options.overlap,
             keeps_checkpoints: plan.checkpoints.every != Cadence::Never,
             is_lockstep: is_lockstep(plan),
             every_steps: if let Some(Cadence::Steps(steps)) = every { Some(steps) } else { None },

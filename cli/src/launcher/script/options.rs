@@ -7,7 +7,7 @@ use windlass_common::ids::WorkerId;
 use windlass_transport::Role;
 
 use crate::hosts::{Cluster, RemoteHost};
-use crate::launcher::options::LaunchOptions;
+use crate::launcher::options::{LaunchOptions, OverlapRequest};
 use crate::launcher::rendezvous::{LocalRank, Node};
 use crate::run_dir::MODEL_FILE;
 
@@ -24,6 +24,7 @@ pub(crate) struct ScriptOptions {
     pub(super) cluster: Option<Arc<Cluster>>,
     pub(super) restarts: u32,
     pub(super) nproc_per_worker: Option<u32>,
+    pub(super) overlap: OverlapRequest,
     pub(super) modules_file: Option<PathBuf>,
     pub(super) client_updates: Option<u64>,
     pub(super) is_compared: bool,
@@ -45,6 +46,7 @@ impl ScriptOptions {
             cluster: launch.cluster.clone(),
             restarts: launch.restarts,
             nproc_per_worker: launch.nproc_per_worker,
+            overlap: launch.overlap,
             modules_file: launch.modules_file.clone(),
             client_updates: launch.client_updates,
             is_compared: launch.is_compared,

@@ -174,7 +174,7 @@ class LocalTrainer(Trainer):
         strategy.finish_after_script()
         if self.link.rank > 0:
             return None
-        strategy.client.report_finished(strategy.progress.steps, self._coupled_steps)
+        strategy.client.report_finished(strategy.progress.steps, self._coupled_steps, strategy.has_overlapped)
         if (calls := self.link.calls - self._calls_before) > _SETUP_CALLS:
             note(
                 f"besides its {strategy.progress.steps:,} local steps, the script made {calls:,} collective "

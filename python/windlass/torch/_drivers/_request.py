@@ -157,7 +157,11 @@ def _start(
     if is_private:
         average_obstacle = gradients_obstacle = "Opacus clips gradients and adds noise in optimizer.step()"
     share = choose(
-        link, request.share, average_obstacle=average_obstacle, gradients_obstacle=gradients_obstacle
+        link,
+        request.share,
+        average_obstacle=average_obstacle,
+        gradients_obstacle=gradients_obstacle,
+        overlap_obstacle="the model has embedding tables" if replica.proxy_owners else None,
     )
     if request.overlap and share != "gradients":
         warn(

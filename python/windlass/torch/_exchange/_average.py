@@ -93,6 +93,7 @@ class AverageTraining(Training):
             exchange = self._early.run(
                 run_backward, roots, _trained(named), lambda: self._begin(named, self._weight(), reported)
             )
+            self.strategy.has_overlapped |= exchange is not None
         if exchange is None and not any(map(has_changed, parameters, before)):
             return
         self._has_used_batches = True

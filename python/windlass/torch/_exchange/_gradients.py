@@ -1,11 +1,13 @@
 """Replaces the step of a PyTorch optimizer with a push to the servers' optimizer."""
 
+from collections.abc import Callable
 from typing import Any
 
 import torch
 from torch.optim import Optimizer
 
 from ..._errors import refused, warn
+from ..._state._replica import Loss
 from ..._strategies import Gradients
 from ..._strategies.choice import use_updates
 from .. import _patches
@@ -13,6 +15,7 @@ from .._model._replica import TorchReplica
 from .._steps import Closure
 from .._tables import _row_steps
 from .._transfer import download
+from ._early import ELEMENTS_MIN
 from ._flat import flatten, gradient_of
 from ._optim import Hyperparameters
 from ._overlap import Overlap
@@ -32,11 +35,18 @@ class GradientsTraining(Training):
         self._overlap: Overlap | None = None
         # The learning rate of a push that started during the backward pass.
         self._overlapped_lr: float | None = None
-        if overlap:
+        # The loss of the backward pass in progress.
+        self._loss: Loss | None = None
+        link, strategy.has_asked_for_overlap = strategy.launcher, overlap
+        self._is_overlap_optional = not overlap and link.overlap_request != "required"
+        self._is_overlap_possible = True
+        is_useful = link.overlaps and strategy.variables.layout.size > ELEMENTS_MIN and not replica.tables
+        is_wanted = not self._is_overlap_optional or link.overlap_request == "if_possible" and is_useful
+        if is_wanted and not link.syncs_in_background:
             self._flat = strategy.variables.empty()
             named, places = self._parameters(), strategy.variables.places
             views = [torch.from_numpy(self._flat[places[name]]) for name in named]
-            self._overlap = Overlap(named, views, self._send_from)
+            self._overlap = Overlap(named, views, self._send_from, self._reject_overlap)
         self._hooks = [
             optimizer.register_state_dict_pre_hook(self._on_state_read),
             optimizer.register_load_state_dict_pre_hook(self._on_state_load),
@@ -62,6 +72,27 @@ class GradientsTraining(Training):
                 "the script loads optimizer state, but the servers run the optimizer", hint=use_updates()
             )
 
+    def backward(self, run_backward: Callable[[], None], roots: Any, loss: Loss | None) -> None:
+        self._loss = loss
+        super().backward(run_backward, roots, loss)
+
+    def _reject_overlap(self, problem: str) -> None:
+        """The first step has sent nothing yet, so it can still do without overlap."""
+        if not self._is_overlap_optional or self._overlap is not None and not self._overlap.is_first_step:
+            self.strategy.reject_overlap(problem)
+        self._is_overlap_possible = False
+
+    def _complete_overlap(self, overlap: Overlap, lr: float) -> None:
+        if self._is_overlap_optional and overlap.is_first_step and not overlap.is_untouched():
+            self._is_overlap_possible = False
+        self._begin_overlapped_push(lr)
+        overlap.complete()
+        self._overlapped_lr = None
+        if not self._is_overlap_possible:
+            overlap.remove()
+            self._overlap = None
+            del self._flat
+
     def before_step(self, optimizer: Optimizer, closure: Closure | None) -> Closure | None:
         raise refused(
             f"the script steps a second optimizer ({type(optimizer).__name__}), but the servers run only "
@@ -86,14 +117,13 @@ class GradientsTraining(Training):
                 hint=f"to skip it as PyTorch does, {use_updates()}",
             )
         self.steps.on_optimizer_step(self._optimizer)
+        if self._overlap is not None:
+            self._complete_overlap(self._overlap, lr)
         if self._overlap is None:
             copies = download([gradient_of(p) for p in parameters.values()], torch.Tensor.to_dense)
             gradients = {name: flatten(copy).numpy() for name, copy in zip(parameters, copies, strict=True)}
             self.strategy.push(gradients, self.steps.take_examples(), lr, self.steps.loss)
         else:
-            self._begin_overlapped_push(lr)
-            self._overlap.complete()
-            self._overlapped_lr = None
             self.strategy.push(self._flat, self.steps.take_examples(), lr, self.steps.loss)
         _row_steps.after_step()
         self._count_step(self._optimizer)
@@ -102,7 +132,9 @@ class GradientsTraining(Training):
     def _send_from(self, parameter: int) -> None:
         lr = self._hyperparameters.current_lr()
         self._begin_overlapped_push(lr)
-        self.strategy.push_from(parameter, self._flat, self.steps.peek_examples(), lr)
+        self.strategy.push_from(parameter, self._flat, self.steps.peek_examples(), lr, self._loss)
+        # Only the first part of a push has a loss, and reading it waits for the GPU.
+        self._loss = None
 
     def _begin_overlapped_push(self, lr: float) -> None:
         if self._overlapped_lr is None:
@@ -112,10 +144,7 @@ class GradientsTraining(Training):
                 self._flat[self.strategy.variables.places[name]] = delta
             self._overlapped_lr = lr
         elif self._overlapped_lr != lr:
-            raise refused(
-                "the learning rate changed between backward() and optimizer.step()",
-                hint="change it after optimizer.step(), or remove overlap=True",
-            )
+            self._reject_overlap("the learning rate changed between backward() and optimizer.step()")
 
     def finish(self) -> None:
         if not self.strategy.is_finished:

@@ -10,31 +10,38 @@ from typing import Any
 import numpy as np
 import torch
 
-from ..._errors import refused
 from .._model._measures import checksum
 from .._transfer import DownloadQueue, download
+from ._early import GradientState, gradient_state, has_changed
 from ._flat import flatten, gradient_of
-
-_HINT = "remove overlap=True, which sends each gradient as soon as backward() computes it"
 
 
 class Overlap:
     """Copies each gradient into the push buffer as soon as it is computed.
 
     A push runs from the last parameter to the first. `send_from` is called with a parameter's index once its
-    gradient and the gradients of all later parameters are ready.
+    gradient and the gradients of all later parameters are ready. `reject` is called with any condition that
+    the script breaks.
     """
 
-    def __init__(self, named: dict[str, Any], views: list[Any], send_from: Callable[[int], None]) -> None:
+    def __init__(
+        self,
+        named: dict[str, Any],
+        views: list[Any],
+        send_from: Callable[[int], None],
+        reject: Callable[[str], None],
+    ) -> None:
+        self._reject = reject
         self._named, self._views, self._send_from = list(named.items()), views, send_from
         self._ready: set[int] = set()
         # All gradients from this index onward are ready.
         self._ready_from = len(named)
         # The first step sends nothing early. It only checks that the script does not modify its gradients.
-        self._is_first_step = True
+        self.is_first_step = True
         # The gradients that are on their way from a GPU, and the checksums of all that were computed on one.
         self._queue, self._queued = DownloadQueue(), deque[int]()
         self._checksums: dict[int, torch.Tensor] = {}
+        self._states: dict[int, GradientState] = {}
         # Autograd calls hooks from one thread per device.
         self._lock = threading.Lock()
         self._hooks = [
@@ -46,10 +53,12 @@ class Overlap:
         with self._lock:
             if index in self._ready or index in self._checksums:
                 name, _ = self._named[index]
-                raise refused(f"{name} received a second gradient before optimizer.step()", hint=_HINT)
+                return self._reject(f"{name} received a second gradient before optimizer.step()")
+            if self.is_first_step:
+                self._states[index] = gradient_state(parameter)
             before = self._ready_from
             self._copy(index, gradient_of(parameter))
-            if not self._is_first_step and self._ready_from < before:
+            if not self.is_first_step and self._ready_from < before:
                 self._send_from(self._ready_from)
 
     def _copy(self, index: int, gradient: torch.Tensor) -> None:
@@ -67,6 +76,14 @@ class Overlap:
         while self._ready_from - 1 in self._ready:
             self._ready_from -= 1
 
+    def is_untouched(self) -> bool:
+        """Whether the first step has computed every gradient, and has written to none afterward.
+
+        Unlike `complete`, this notices clipping that has had no effect so far.
+        """
+        changed = (has_changed(self._named[index][1], state) for index, state in self._states.items())
+        return len(self._states) == len(self._named) and not any(changed)
+
     def complete(self) -> None:
         """Fills in the gradients that backward() skipped, and checks that the others are unmodified."""
         computed = sorted({*self._ready, *self._checksums})
@@ -77,12 +94,9 @@ class Overlap:
         for index, is_same in zip(computed, download([self._is_same(i) for i in computed]), strict=True):
             if not is_same:
                 name, _ = self._named[index]
-                raise refused(
-                    f"the gradient of {name} was modified after backward(), for example by clipping",
-                    hint=_HINT,
-                )
-        self._ready, self._ready_from, self._is_first_step = set(), len(self._named), False
-        self._checksums = {}
+                self._reject(f"the gradient of {name} was modified after backward(), for example by clipping")
+        self._ready, self._ready_from, self.is_first_step = set(), len(self._named), False
+        self._checksums, self._states = {}, {}
 
     def _is_same(self, index: int) -> torch.Tensor:
         gradient = gradient_of(self._named[index][1])

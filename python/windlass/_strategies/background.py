@@ -1,0 +1,38 @@
+"""Runs a push on another thread, while the script takes its next steps."""
+
+import threading
+import time
+from collections.abc import Callable
+
+from .._windlass import Client
+
+
+class BackgroundPush:
+    """A push in progress. Until `wait` has returned, its buffers must not be touched."""
+
+    def __init__(self, client: Client, push_pull: Callable[[], int | None]) -> None:
+        self._client = client
+        self._result: int | BaseException | None = None
+        self._thread = threading.Thread(target=self._run, args=[push_pull], name="windlass-push")
+        self._thread.start()
+
+    def _run(self, push_pull: Callable[[], int | None]) -> None:
+        try:
+            self._result = push_pull()
+        except BaseException as error:
+            self._result = error
+
+    @property
+    def is_done(self) -> bool:
+        """Whether `wait` would return at once."""
+        return not self._thread.is_alive()
+
+    def wait(self) -> int | None:
+        """Returns what `push_pull` has returned, or raises its error."""
+        began = time.monotonic()
+        self._client.catch_up()
+        self._thread.join()
+        self._client.waited(time.monotonic() - began)
+        if isinstance(self._result, BaseException):
+            raise self._result
+        return self._result
