@@ -5,8 +5,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::lanes::LANES_MAX;
-use crate::limits::LimitsError;
+use crate::limits::{LANES_MAX, LimitsError};
 use crate::role::Role;
 
 /// The close code for a connection whose peer is denied access.

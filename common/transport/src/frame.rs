@@ -17,6 +17,7 @@
 mod delay;
 mod error;
 mod gaps;
+mod ordered;
 mod prefix;
 mod reassembly;
 mod receiver;
@@ -26,8 +27,9 @@ mod stall_timeout;
 
 pub use error::{FrameError, FramePart};
 pub use gaps::{GAP_BYTES_MIN, SparsePayload, sparse_wire_bytes};
+pub(crate) use ordered::OrderedStream;
 pub use prefix::{FRAME_VERSION, PREFIX_BYTES};
-pub(crate) use reassembly::{OrderedStream, QuicChunks};
+pub(crate) use reassembly::QuicChunks;
 pub use receiver::FrameReceiver;
 pub use sender::FrameSender;
-pub(crate) use sender::write;
+pub(crate) use stall_timeout::write;

@@ -6,9 +6,11 @@
 //! its users notice no difference. A connection and its lanes end together.
 
 mod dialer;
+mod inboxes;
 mod policy;
 mod reader;
 mod registry;
+mod ticket;
 mod writer;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
@@ -21,18 +23,15 @@ use tokio::time::timeout;
 pub(crate) use dialer::LaneDialer;
 pub use policy::{LanePolicy, network_threads_from_environment};
 pub(crate) use reader::LaneReader;
-pub(crate) use registry::{LaneRegistry, LaneTicket};
+pub(crate) use registry::LaneRegistry;
+pub(crate) use ticket::LaneTicket;
 pub(crate) use writer::LaneWriter;
 
-use crate::limits::Limits;
+use crate::limits::{LANES_MAX, Limits};
 use crate::meter::FrameCounters;
 use crate::write_queue::WriteQueue;
-use reader::Inboxes;
+use inboxes::Inboxes;
 
-/// The maximum number of lanes of a connection, and of network threads that a process dials from.
-pub(crate) const LANES_MAX: usize = 16;
-/// The maximum size of a piece of payload on a lane.
-const PIECE_BYTES_MAX: usize = 1 << 20;
 /// How long a connection outlives a lane. The peer may have closed both, and its reason is the more useful one.
 const CLOSE_REASON_TIMEOUT: Duration = Duration::from_millis(250);
 

@@ -15,6 +15,8 @@ const LOCAL_MTU_MAX: u16 = 65_507;
 pub(crate) const MTU_MIN: u16 = 1_200;
 /// The smallest flow control window, in bytes. A smaller window would block the sender every few packets.
 pub(crate) const WINDOW_MIN: u64 = 65_536;
+/// The maximum number of lanes of a connection, and of network threads that a process dials from.
+pub(crate) const LANES_MAX: usize = 16;
 /// The largest integer that QUIC can encode (RFC 9000, section 16).
 const VARINT_MAX: u64 = (1 << 62) - 1;
 

@@ -7,7 +7,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
 use super::error::FrameError;
-use super::reassembly::OrderedStream;
+use super::ordered::OrderedStream;
 
 /// The maximum number of delayed chunks. Within a node, each has up to 64 KiB, so together they cover one
 /// second at 1 Gbit/s.

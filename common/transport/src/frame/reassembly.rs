@@ -4,54 +4,16 @@
 //! of loss leaves more than that. So bytes from other nodes are taken from quinn as they arrive, and are ordered here.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use bytes::Bytes;
 
 use super::error::FrameError;
-use super::records::RecordReader;
-use crate::lanes::{LaneReader, Lanes};
-use crate::shared_memory::{PageReader, WindowSlot};
 
 /// The maximum number of bytes buffered behind a gap, which covers 14 round trips of 150 ms at 1 Gbit/s. Flow
 /// control does not limit these bytes, since quinn considers them read.
 const OUT_OF_ORDER_BYTES_MAX: usize = 256 << 20;
 /// The minimum size charged for a buffered chunk, since each chunk keeps the memory of a whole packet alive.
 const CHUNK_BYTES_MIN: usize = 1200;
-
-/// A stream whose bytes are read in order.
-#[derive(Debug)]
-pub(crate) struct OrderedStream {
-    chunks: QuicChunks,
-    /// The decoder that replaces references to shared memory and lanes with the bytes that they point to.
-    records: RecordReader,
-}
-
-impl OrderedStream {
-    pub(crate) fn new(
-        stream: quinn::RecvStream,
-        is_local: bool,
-        window: &WindowSlot,
-        lanes: &Arc<Lanes>,
-    ) -> Self {
-        let records =
-            RecordReader::new(PageReader::new(window, stream.id()), LaneReader::new(lanes, stream.id()));
-        Self { chunks: QuicChunks::new(stream, is_local), records }
-    }
-
-    /// Returns the next bytes, or an empty buffer at the end of the stream. This method is cancel safe.
-    pub(super) async fn next(&mut self) -> Result<Bytes, FrameError> {
-        loop {
-            if let Some(bytes) = self.records.pop().await? {
-                return Ok(bytes);
-            }
-            match self.chunks.next().await? {
-                end if end.is_empty() => return Ok(end),
-                bytes => self.records.push(bytes),
-            }
-        }
-    }
-}
 
 /// The bytes of a QUIC stream, in order.
 #[derive(Debug)]

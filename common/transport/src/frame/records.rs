@@ -8,11 +8,10 @@
 //!
 //! A stream of plain frames starts with none of these tags, so the reader detects the encoding from the first byte.
 
-use bytes::{Buf, BufMut, Bytes};
+use bytes::Bytes;
 
 use super::FrameError;
-use crate::lanes::{LANES_MAX, LaneReader};
-use crate::shared_memory::PageReader;
+use crate::limits::LANES_MAX;
 
 const INLINE: u8 = 0;
 const SHARED: u8 = 1;
@@ -38,7 +37,12 @@ impl Record {
         (u64::from(tag) | u64::from(place) << 8 | (bytes as u64) << 32).to_le_bytes()
     }
 
-    fn decode([tag, p0, p1, p2, b0, b1, b2, b3]: [u8; RECORD_BYTES]) -> Result<Self, FrameError> {
+    /// Whether a stream that starts with these bytes consists of records.
+    pub(super) fn begins(input: &[u8]) -> bool {
+        matches!(input.first(), Some(INLINE..=ON_LANE))
+    }
+
+    pub(super) fn decode([tag, p0, p1, p2, b0, b1, b2, b3]: [u8; RECORD_BYTES]) -> Result<Self, FrameError> {
         let (place, bytes) =
             (u32::from_le_bytes([p0, p1, p2, 0]), u32::from_le_bytes([b0, b1, b2, b3]) as usize);
         match tag {
@@ -62,61 +66,4 @@ pub(crate) fn take_front(chunks: &mut &mut [Bytes], limit: usize, parts: &mut Ve
         }
     }
     taken
-}
-
-/// Decodes the records of a stream back into the chunks that were sent.
-#[derive(Debug)]
-pub(super) struct RecordReader {
-    pages: PageReader,
-    lanes: LaneReader,
-    /// Whether the stream consists of records, once its first byte has arrived.
-    has_records: Option<bool>,
-    /// The bytes from the QUIC stream that have not been decoded yet.
-    input: Bytes,
-    /// The bytes of the next record header that have arrived so far.
-    record: Vec<u8>,
-    /// The number of bytes remaining in the current inline record.
-    inline_bytes: usize,
-}
-
-impl RecordReader {
-    pub(super) fn new(pages: PageReader, lanes: LaneReader) -> Self {
-        let (has_records, input, record, inline_bytes) = Default::default();
-        Self { pages, lanes, has_records, input, record, inline_bytes }
-    }
-
-    /// Supplies the next bytes of the stream. Call this only after [`pop`](Self::pop) has returned `None`.
-    pub(super) fn push(&mut self, input: Bytes) {
-        let may_have_records = || self.pages.has_window() || self.lanes.is_in_use();
-        self.has_records
-            .get_or_insert_with(|| may_have_records() && matches!(input.first(), Some(INLINE..=ON_LANE)));
-        self.input = input;
-    }
-
-    /// The next chunk, or `None` if more input is needed. This method is cancel safe.
-    pub(super) async fn pop(&mut self) -> Result<Option<Bytes>, FrameError> {
-        if self.has_records != Some(true) {
-            return Ok(Some(std::mem::take(&mut self.input)).filter(|chunk| !chunk.is_empty()));
-        }
-        while self.inline_bytes == 0 {
-            self.record.put((&mut self.input).take(RECORD_BYTES - self.record.len()));
-            let Some(&header) = self.record.first_chunk() else { return Ok(None) };
-            let chunk = match Record::decode(header)? {
-                Record::Inline { bytes } => {
-                    self.inline_bytes = bytes;
-                    None
-                }
-                Record::Shared { page, bytes } => Some(self.pages.read(page, bytes)?),
-                // Without the box, the future of every read would be as large as this one.
-                Record::OnLane { lane } => Some(Box::pin(self.lanes.next(lane)).await?),
-            };
-            self.record.clear();
-            if chunk.is_some() {
-                return Ok(chunk);
-            }
-        }
-        let chunk = self.input.split_to(self.inline_bytes.min(self.input.len()));
-        self.inline_bytes -= chunk.len();
-        Ok(Some(chunk).filter(|chunk| !chunk.is_empty()))
-    }
 }

@@ -10,7 +10,7 @@ use tokio::time::{sleep_until, timeout};
 use super::error::FrameError;
 use super::gaps::SparsePayload;
 use super::prefix::{FRAME_VERSION, MAGIC, PREFIX_BYTES, PayloadFormat};
-use super::stall_timeout::with_stall_timeout;
+use super::stall_timeout::{with_stall_timeout, write};
 use crate::lanes::{LaneWriter, Lanes};
 use crate::meter::FrameCounters;
 use crate::pacing::EmulatedLink;
@@ -383,20 +383,4 @@ fn check_stopped(stopped: Result<Option<quinn::VarInt>, quinn::StoppedError>) ->
         Err(quinn::StoppedError::ConnectionLost(lost)) => Err(FrameError::Lost(lost.into())),
         Err(quinn::StoppedError::ZeroRttRejected) => Err(FrameError::Finished),
     }
-}
-
-/// Writes all chunks. The stall timeout restarts whenever the peer accepts more data.
-pub(crate) async fn write(
-    stream: &mut quinn::SendStream,
-    (write_queue, is_urgent): (&WriteQueue, bool),
-    stall_timeout: Option<Duration>,
-    mut chunks: &mut [Bytes],
-) -> Result<(), FrameError> {
-    while !chunks.is_empty() {
-        let stall_error = |time_limit| FrameError::WriteStalled { time_limit };
-        let writing = write_queue.write(is_urgent, stream.write_chunks(chunks));
-        let written = with_stall_timeout(stall_timeout, None, writing, stall_error).await?;
-        chunks = &mut chunks[written.chunks..];
-    }
-    Ok(())
 }

@@ -6,9 +6,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Poll, ready};
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio::time::sleep;
 
 use super::error::FrameError;
+use crate::write_queue::WriteQueue;
 
 /// How many times per stall timeout a waiting stream checks whether other streams have made progress.
 const PROGRESS_CHECKS: u32 = 8;
@@ -52,4 +54,20 @@ async fn wait_for_stall(time_limit: Duration, progress: Option<&AtomicU64>) {
         let now = progress.load(Ordering::Relaxed);
         unchanged = if std::mem::replace(&mut seen, now) == now { unchanged + 1 } else { 0 };
     }
+}
+
+/// Writes all chunks. The stall timeout restarts whenever the peer accepts more data.
+pub(crate) async fn write(
+    stream: &mut quinn::SendStream,
+    (write_queue, is_urgent): (&WriteQueue, bool),
+    stall_timeout: Option<Duration>,
+    mut chunks: &mut [Bytes],
+) -> Result<(), FrameError> {
+    while !chunks.is_empty() {
+        let stall_error = |time_limit| FrameError::WriteStalled { time_limit };
+        let writing = write_queue.write(is_urgent, stream.write_chunks(chunks));
+        let written = with_stall_timeout(stall_timeout, None, writing, stall_error).await?;
+        chunks = &mut chunks[written.chunks..];
+    }
+    Ok(())
 }

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use windlass_common::plan::Plan;
 
-use super::LANES_MAX;
 use crate::error::TransportError;
+use crate::limits::LANES_MAX;
 
 /// The environment variable that overrides the number of network threads.
 const VARIABLE: &str = "WINDLASS_NETWORK_THREADS";

@@ -1,52 +1,19 @@
 //! Accepts lanes, and attaches each to the connection that it names.
 
 use std::collections::HashMap;
-use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
-use quinn::{ConnectionId, ServerConfig};
+use quinn::ServerConfig;
 use rustls::pki_types::CertificateDer;
 use tokio::time::timeout;
 
-use super::{LANES_MAX, Lanes};
+use super::Lanes;
+use super::ticket::{LaneTicket, Token, token_of};
 use crate::limits::Limits;
 use crate::quic_config::{self, PathKind};
-
-const MAGIC: [u8; 4] = *b"LANE";
-
-/// Identifies a main connection. Both of its ends derive it from their TLS session (RFC 8446, section 7.5).
-type Token = [u8; 8];
-
-/// Announces a lane in the connection id of its first packet, so that the server can choose a socket and a thread
-/// before the handshake. It proves nothing: the lane must also present the certificate of the main connection.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct LaneTicket {
-    token: Token,
-    pub(super) index: u8,
-    pub(super) count: u8,
-}
-
-impl LaneTicket {
-    pub(super) fn new(main: &quinn::Connection, index: usize, count: usize) -> Option<Self> {
-        Some(Self { token: token_of(main)?, index: index.try_into().ok()?, count: count.try_into().ok()? })
-    }
-
-    /// The ticket of an incoming connection, if it is a lane.
-    pub(crate) fn of(incoming: &quinn::Incoming) -> Option<Self> {
-        let id = incoming.orig_dst_cid();
-        let (&token, rest) = id.strip_prefix(&MAGIC)?.split_first_chunk()?;
-        let &[index, count] = rest.first_chunk()?;
-        (index < count && usize::from(count) <= LANES_MAX).then_some(Self { token, index, count })
-    }
-
-    pub(super) fn to_connection_id(self) -> ConnectionId {
-        let random = RandomState::new().hash_one(self.token).to_le_bytes();
-        ConnectionId::new(&[&MAGIC[..], &self.token, &[self.index, self.count], &random[..6]].concat())
-    }
-}
 
 /// The connections that an endpoint has accepted, to which peers may add lanes.
 #[derive(Debug, Default)]
@@ -93,11 +60,6 @@ impl LaneRegistry {
             }
         });
     }
-}
-
-fn token_of(main: &quinn::Connection) -> Option<Token> {
-    let mut token = Token::default();
-    main.export_keying_material(&mut token, b"EXPERIMENTAL windlass lanes", &[]).ok().map(|()| token)
 }
 
 fn certificates_of(connection: &quinn::Connection) -> io::Result<Vec<CertificateDer<'static>>> {

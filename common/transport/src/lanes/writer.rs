@@ -10,7 +10,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::FutureExt;
 
-use super::{Lanes, PIECE_BYTES_MAX};
+use super::Lanes;
+use super::inboxes::PIECE_BYTES_MAX;
 use crate::frame::records::{Record, take_front};
 use crate::frame::{FrameError, write};
 use crate::write_queue::WriteQueue;
