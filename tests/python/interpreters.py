@@ -1,17 +1,20 @@
 """Chooses the command that runs a test's script. Importing PyTorch takes longer than most scripts run."""
 
 import atexit
+import fcntl
 import functools
 import os
 import shutil
 import subprocess
 import sys
 import tempfile
+import zlib
 from pathlib import Path
 
 # conftest.py sets this for each test.
 may_fork = False
 _FORK_SERVER = Path(__file__).with_name("fork_server")
+_DIRECTORY_VARIABLE = "TEST_FORK_SERVERS"
 # The modules that the fork server also imports for a script that mentions a library.
 _MODULES = {"transformers": "transformers.trainer", "lightning": "lightning", "opacus": "opacus"}
 
@@ -29,19 +32,35 @@ def torch_python(*modules, **variables):
     return _start_fork_server(*modules, **variables) if can_fork else sys.executable
 
 
+def _share_fork_servers():
+    """Lets all processes of this pytest run use the same servers, which end when the first process does."""
+    directory = os.environ[_DIRECTORY_VARIABLE] = tempfile.mkdtemp(prefix="windlass-fork-")
+    os.mkfifo(lifeline := Path(directory, "lifeline"))
+    atexit.register(shutil.rmtree, directory)
+    atexit.register(os.close, os.open(lifeline, os.O_RDWR))
+
+
 @functools.cache
 def _start_fork_server(*modules, **variables):
-    directory = Path(tempfile.mkdtemp(prefix="windlass-fork-"))
+    shared = Path(os.environ[_DIRECTORY_VARIABLE])
+    directory = shared / f"{zlib.crc32(repr((modules, variables)).encode()):x}"
+    directory.mkdir(exist_ok=True)
     client = directory / "python"
-    client.write_text(f"#!{sys.executable} -IS\n{(_FORK_SERVER / 'client.py').read_text()}")
-    client.chmod(0o755)
-    # The launcher sets this for its default seed.
-    environment = os.environ | {"PYTHONHASHSEED": "1", "FAKEGPU": "", "HF_HUB_OFFLINE": "1"} | variables
-    command = [sys.executable, _FORK_SERVER / "server.py", f"{client}.socket{environment['FAKEGPU']}"]
-    server = subprocess.Popen(
-        [*command, *modules], env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE
-    )
-    atexit.register(shutil.rmtree, directory)
-    atexit.register(server.stdin.close)
-    assert server.stdout.readline() == b"ready\n", "the fork server has failed to start"
+    with (directory / "lock").open("w") as lock, (shared / "lifeline").open() as lifeline:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not client.exists():
+            # The launcher sets this for its default seed.
+            environment = (
+                os.environ | {"PYTHONHASHSEED": "1", "FAKEGPU": "", "HF_HUB_OFFLINE": "1"} | variables
+            )
+            address = f"{client}.socket{environment['FAKEGPU']}"
+            command = [sys.executable, _FORK_SERVER / "server.py", address, *modules]
+            server = subprocess.Popen(command, env=environment, stdin=lifeline, stdout=subprocess.PIPE)
+            assert server.stdout.readline() == b"ready\n", "the fork server has failed to start"
+            client.write_text(f"#!{sys.executable} -IS\n{(_FORK_SERVER / 'client.py').read_text()}")
+            client.chmod(0o755)
     return str(client)
+
+
+if _DIRECTORY_VARIABLE not in os.environ:
+    _share_fork_servers()
