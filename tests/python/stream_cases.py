@@ -24,6 +24,12 @@ PERMUTATIONS = {
     "numpy": lambda count: np.random.normal(size=count).argsort(),
     "torch": lambda count: torch.randperm(count).tolist(),
 }
+# Each of these two is a call site of its own, but they call the same function.
+UNIFORM = {
+    "python": (lambda: random.random(), lambda: random.random()),
+    "numpy": (lambda: np.random.rand(), lambda: np.random.rand()),
+    "torch": (lambda: torch.rand(()).item(), lambda: torch.rand(()).item()),
+}
 COINS = {
     "python": lambda: random.random() < 0.5,
     "numpy": lambda: np.random.binomial(1, 0.5),
@@ -34,6 +40,9 @@ NOISES = {
     "numpy": lambda: np.random.randn(),
     "torch": lambda: torch.randn(()).item(),
 }
+PERMUTATIONS |= {f"uniform {name}": permute for name, permute in PERMUTATIONS.items()}
+COINS |= {f"uniform {name}": lambda draw=draw: draw() < 0.5 for name, (draw, _) in UNIFORM.items()}
+NOISES |= {f"uniform {name}": draw for name, (_, draw) in UNIFORM.items()}
 
 
 def position():
@@ -73,7 +82,9 @@ def noise_with_a_temporary_seed(rows, library):
     for row in rows:
         python, numpy = random.getstate(), np.random.get_state()
         with torch.random.fork_rng(devices=[]):
-            {"python": random.seed, "numpy": np.random.seed, "torch": torch.manual_seed}[library](row)
+            {"python": random.seed, "numpy": np.random.seed, "torch": torch.manual_seed}[library.split()[-1]](
+                row
+            )
             NOISES[library]()
         random.setstate(python)
         np.random.set_state(numpy)

@@ -1,6 +1,7 @@
 """A split stream can save and restore a global generator, although its calls have generators of their own."""
 
 import copy
+import itertools
 import random
 
 import numpy as np
@@ -66,3 +67,77 @@ def test_the_masks_of_a_batch_can_follow_all_of_its_images(library):
         for state, image in [(save(), draw(*size)) for _ in range(200)]:
             restore(state)
             assert draw(*size) == image
+
+
+def test_undone_noise_varies_if_anything_else_draws(library):
+    draw, size, save, restore, _ = library
+    noises = set()
+    for _ in range(6):
+        draw(*size)
+        state = save()
+        noises.add(float(draw(*size)))
+        restore(state)
+    assert len(noises) == 6
+
+
+def test_a_second_mask_can_appear_in_a_later_example(library):
+    draw, size, save, restore, _ = library
+    for example in range(4):
+        state, image = save(), draw(*size)
+        restore(state)
+        assert draw(*size) == image
+        if example > 1:
+            restore(state)
+            assert draw(*size) == image
+
+
+@pytest.mark.parametrize("seeds", [range(60), pytest.param(range(60, 3000), marks=pytest.mark.slow)])
+def test_workers_agree_before_the_split_whenever_they_would_on_one_global_generator(seeds, monkeypatch):
+    import stream_cases as cases
+    import torch
+
+    from windlass.torch._data import _split_draws
+
+    def coins_before_the_split(seed, before, after, rank, draws):
+        monkeypatch.setattr(cases, "position", lambda: (rank, 3))
+        random.seed(seed), np.random.seed(seed), torch.manual_seed(seed)
+        coins.clear()
+        _split_draws.activate(draws)
+        try:
+            list(cases.Stream([*before, (cases.split, None), *after]))
+        finally:
+            _split_draws.activate(None)
+        return tuple(coins)
+
+    def recorded(draw):
+        return lambda: coins.append(draw()) or coins[-1]
+
+    coins = []
+    # All stages call the same function, each from a call site of its own.
+    calls = {"python": "random.random()", "numpy": "np.random.rand()", "torch": "torch.rand(()).item()"}
+    for (library, call), index in itertools.product(calls.items(), range(6)):
+        name, draw = f"{index} {library}", eval(f"lambda: {call}", vars(cases))
+        monkeypatch.setitem(cases.NOISES, name, draw)
+        draw = recorded(draw) if index < 3 else draw
+        monkeypatch.setitem(cases.COINS, name, lambda draw=draw: draw() < 0.5)
+        monkeypatch.setitem(
+            cases.PERMUTATIONS, name, lambda n, draw=draw: sorted(range(n), key=lambda _: draw())
+        )
+    monkeypatch.setattr(cases, "ROWS", 16)
+    kinds = [cases.shuffle_chunks, *[cases.subsample] * 4, cases.noise, *cases.STATE_STAGES]
+    tested = 0
+    for seed in seeds:
+        rng = random.Random(seed)
+        library = rng.choice(list(calls))
+        before, after = (
+            [(rng.choice(choices), f"{first + index} {library}") for index in range(rng.randint(1, 3))]
+            for first, choices in [(0, kinds), (3, [cases.undone_noise] * 6 + kinds)]
+        )
+        if len({coins_before_the_split(seed, before, after, rank, None) for rank in range(3)}) == 1:
+            tested += 1
+            found = {
+                coins_before_the_split(seed, before, after, rank, _split_draws.SplitDraws(seed))
+                for rank in range(3)
+            }
+            assert len(found) == 1, (seed, before, after)
+    assert tested > len(seeds) / 3

@@ -5,7 +5,6 @@ may draw other amounts of noise. Each call site of a global generator therefore 
 with the same seed on all workers. A call that runs more often on one worker then has no effect on the others.
 """
 
-import collections
 import functools
 import random
 import sys
@@ -18,8 +17,7 @@ import numpy as np
 import torch
 from torch.nn import functional
 
-from ..._state import _own_generators
-from ._call_sites import CallSites, Function, Site
+from ._call_sites import CallSites, Function
 
 _SEEDING = {"seed", "manual_seed"}
 _SAVING = {"getstate", "get_state", "get_rng_state"}
@@ -52,31 +50,18 @@ class SplitDraws:
     """The generators of one epoch, in one process."""
 
     def __init__(self, key: int, seeded: Collection[str] = ()) -> None:
-        self._key = key
-        self._libraries = {library: CallSites(library in seeded) for _, library, _ in _MODULES}
-        # The number of call sites so far, for each pair of a calling and a called function.
-        self._counts = collections.Counter[tuple[str, str, str]]()
+        self._libraries = {library: CallSites(library, key, library in seeded) for _, library, _ in _MODULES}
 
     @property
     def has_drawn(self) -> bool:
         """Whether any call site has a generator."""
-        return bool(self._counts)
+        return any(sites.has_drawn for sites in self._libraries.values())
 
     def function_for(self, library: str, name: str, original: Function, caller: FrameType) -> Function:
         """Returns what to call in place of a function that draws."""
-        sites = self._libraries[library]
-        if sites.is_seeded:
-            return original
-        position = id(caller.f_code), caller.f_lasti, original
-        if (site := sites.by_position.get(position)) is None:
-            # The seed does not depend on positions in the source, which any edit would change.
-            place = caller.f_code.co_qualname, library, name
-            self._counts[place] += 1
-            seed = _own_generators.digest(repr((self._key, place, self._counts[place])))
-            site = sites.site_to_repeat(original) or Site(library, name, original, seed)
-            sites.by_position[position] = site
-        sites.on_draw(site)
-        return site.draw
+        return self._libraries[library].function_for(
+            (id(caller.f_code), caller.f_lasti, name), name, original
+        )
 
     def on_state_function(self, library: str, name: str, state: Any, caller: FrameType) -> None:
         """Called when the stream has seeded a global generator, or has saved or restored this state."""
@@ -86,7 +71,7 @@ class SplitDraws:
         elif name in _RESTORING:
             sites.on_restore(state)
         else:
-            sites.is_seeded = True
+            sites.on_seed()
 
 
 def activate(draws: SplitDraws | None) -> SplitDraws | None:
