@@ -208,6 +208,26 @@ def test_an_unchanged_script_gets_hints_that_it_can_follow(workspace, mode):
 
 
 @requires("torch")
+def test_an_unchanged_script_that_splits_its_stream_gets_no_warning(workspace):
+    source = """
+        import os, torch
+        rank, size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+        class Stream(torch.utils.data.IterableDataset):
+            def __iter__(self):
+                return iter(torch.arange(48.0)[rank::size, None])
+        model = torch.nn.Linear(1, 1)
+        optimizer = torch.optim.SGD(model.parameters(), 0.001)
+        for rows in torch.utils.data.DataLoader(Stream(), 4):
+            model(rows).mean().backward()
+            optimizer.step()
+    """
+    python, script = workspace.write(source)
+    command = "windlass train --run-dir run --workers 2 --".split()
+    errors = workspace.run(*command, python, "-m", "windlass", script).stderr
+    assert "warning" not in errors and workspace.summary()["examples"] == 48
+
+
+@requires("torch")
 @pytest.mark.ci
 @pytest.mark.parametrize("compiled", ["model", "loss_of"])
 def test_watching_the_inputs_does_not_disturb_a_compiled_model(workspace, compiled):

@@ -14,7 +14,8 @@ import zlib
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from ..._errors import diagnostic, if_script_joins, warn
+from ... import _errors
+from ..._errors import diagnostic, if_script_joins, note, warn
 from ..._runtime import _agreement, _fingerprint
 from ..._runtime._fingerprint import Fingerprint
 from ..._runtime._launcher import rank, world_size
@@ -35,6 +36,11 @@ _SAMPLES_MAX = 32
 _CHECKSUM_POSITIONS = (100, 1000, 10_000, 100_000)
 # The format of a saved comparison. The versions that wrote format 1 drew other numbers in a split stream.
 _FORMAT = 2
+_SPLIT_HINT = (
+    "if the script splits the stream by windlass.rank(), pass partition=False, or else draws after the split "
+    "can upset a shuffle before it; if it does not, sort its files, and give its shuffles the same seed on "
+    "all workers"
+)
 
 _numbers = itertools.count()
 
@@ -179,12 +185,15 @@ class Stream:
                 hint="make each batch a tensor, or a tuple or dict of tensors",
             )
         self._is_common = self._compare(own, strategy, epoch, self._begin_alike)
-        if self._is_common is False:
+        if self._is_common is False and not _errors.calls_join:
+            # Such a script has no way to declare that it splits the stream.
+            note("the workers read different streams, so each trains on all of its own, as under torchrun")
+        elif self._is_common is False:
             warn(
                 "different-streams",
                 "the workers read different streams of batches, so each trains on all of its own, and any "
                 "examples that they have in common count once for each worker",
-                hint=_hint(),
+                hint=_SPLIT_HINT,
             )
 
     def _compare(self, own: Fingerprint, strategy: Strategy, epoch: int, test: _Test) -> bool | None:
@@ -215,7 +224,7 @@ class Stream:
                 "the workers' streams begin alike but then differ, so examples have been skipped; from here "
                 "on, each worker trains on all of its own stream",
                 hint=if_script_joins(
-                    _hint(), otherwise="give the workers the same stream, or no common batch"
+                    _SPLIT_HINT, otherwise="give the workers the same stream, or no common batch"
                 ),
             )
 
@@ -254,18 +263,6 @@ class Stream:
         texts = board.exchange(key, json.dumps(own).encode(), _WAIT_SECONDS if waits else 0)
         posted = [json.loads(text) for text in texts]
         return None if len(posted) < 2 else self._save(strategy, test(posted))
-
-
-def _hint() -> str:
-    remedy = if_script_joins(
-        "pass partition=False, or else draws after the split can upset a shuffle before it",
-        otherwise="this is expected, and WINDLASS_IGNORE_WARNINGS can silence it",
-    )
-    splitter = if_script_joins("windlass.rank()", otherwise="rank")
-    return (
-        f"if the script splits the stream by {splitter}, {remedy}; "
-        "if it does not, sort its files, and give its shuffles the same seed on all workers"
-    )
 
 
 def _fingerprint_of(batches: list[Any]) -> Fingerprint:
