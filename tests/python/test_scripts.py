@@ -171,6 +171,27 @@ def test_an_elastic_run_may_finish_before_a_killed_worker_returns(workspace):
     assert workspace.model()["w"].tolist() == [4, 4]
 
 
+@pytest.mark.ci
+def test_an_elastic_run_may_finish_while_a_restarted_worker_is_silent(workspace):
+    script = """
+    import os, signal, subprocess, time, numpy as np, windlass
+    run = windlass.join({"w": np.zeros(2)})
+    if windlass.rank() == 1 and os.path.exists("killed"):
+        wait = "until grep -qs done run/last-status.json; do sleep 0.1; done"
+        subprocess.Popen(["sh", "-c", f"{wait}; sleep 1; kill -9 {os.getpid()}"])
+        open("stopped", "w")
+        os.kill(os.getpid(), signal.SIGSTOP)
+    elif windlass.rank() == 1:
+        open("killed", "w")
+        os.kill(os.getpid(), signal.SIGKILL)
+    while not os.path.exists("stopped"):
+        run.share([run.arrays()[0] + 1], examples=1)
+        time.sleep(0.1)
+    """
+    done = workspace.train(script, "--workers 2 --membership elastic")
+    assert "[absent-worker]" in done.stderr
+
+
 @pytest.mark.parametrize("codec", ["int8", "topk:5%"])
 def test_the_final_parameters_are_exact_with_a_lossy_codec(workspace, codec):
     workspace.train(least_squares(), f"--workers 2 --pull-codec {codec}")

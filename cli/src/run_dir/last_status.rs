@@ -6,9 +6,11 @@ use windlass_common::wire::{Phase, Status, WorkerState};
 use windlass_ps::{LastStatus, STATUS_FILE};
 use windlass_transport::Role;
 
-/// Whether the run has ended while this worker was dead.
-pub(crate) fn was_dead_at_end(run: &Path, role: Role) -> bool {
-    read(run).is_some_and(|status| state_of(&status, role) == Some(WorkerState::Dead))
+/// Whether the run has ended while this worker was lost. One that dies unnoticed is only known to be silent.
+pub(crate) fn was_lost_at_end(run: &Path, role: Role) -> bool {
+    read(run).is_some_and(|status| {
+        matches!(state_of(&status, role), Some(WorkerState::Dead | WorkerState::Silent))
+    })
 }
 
 /// Whether the run has completed while this worker was not part of it.

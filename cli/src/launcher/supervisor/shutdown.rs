@@ -18,7 +18,7 @@ use crate::launcher::children::{Exited, name_of};
 use crate::launcher::processes::COORDINATOR;
 use crate::launcher::restarts::Restarts;
 use crate::launcher::signals::Interrupts;
-use crate::run_dir::last_status::was_dead_at_end;
+use crate::run_dir::last_status::was_lost_at_end;
 use crate::run_dir::{MODEL_FILE, model_file, script_result};
 
 /// How long the other processes get to exit on their own after server 0.
@@ -161,14 +161,14 @@ impl Supervisor {
     /// only fail, and the run has done without it.
     pub(super) fn on_late_failure(&mut self, exited: Exited) {
         if self.processes.restarts.of(exited.role) > 0
-            && was_dead_at_end(self.processes.directory(), exited.role)
+            && was_lost_at_end(self.processes.directory(), exited.role)
         {
             let name = name_of(exited.role);
             self.progress.notice(&format!(
                 "warning: the run finished before {name} had restarted, so its remaining data was not \
                  trained on [absent-worker]"
             ));
-        } else if self.plan.is_federation() && was_dead_at_end(self.processes.directory(), exited.role) {
+        } else if self.plan.is_federation() && was_lost_at_end(self.processes.directory(), exited.role) {
             self.failed_site.get_or_insert(exited);
         } else {
             self.failed_script.get_or_insert(exited);
