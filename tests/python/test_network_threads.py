@@ -30,9 +30,10 @@ def child_named(launcher, name):
 
 @pytest.mark.ci
 @pytest.mark.skipif(not Path("/proc/self/task").exists(), reason="needs /proc")
-@pytest.mark.parametrize("flags", ["--checkpoint-every 2steps", "--mode fedavg --replicas 1"])
-def test_four_threads_give_the_model_of_one_despite_a_killed_worker_and_server(workspace, flags):
-    arguments = [*f"--workers 2 --servers 2 --no-shared-memory {flags} --".split(), *workspace.write(SCRIPT)]
+@pytest.mark.parametrize("mode", ["sync", "fedavg"])
+def test_four_threads_give_the_model_of_one_despite_a_killed_worker_and_server(workspace, mode):
+    flags = f"--mode {mode} --workers 2 --servers 2 --replicas 1 --no-shared-memory --"
+    arguments = [*flags.split(), *workspace.write(SCRIPT)]
 
     def start(run, threads):
         environment = {"WINDLASS_NETWORK_THREADS": threads}
@@ -48,7 +49,7 @@ def test_four_threads_give_the_model_of_one_despite_a_killed_worker_and_server(w
     )
     os.kill(int(workspace.log(1).split("holding 3 in")[1].split()[0]), signal.SIGKILL)
     holds[0].unlink()
-    launcher.until(lambda: "holding 6" in workspace.log(1))
+    launcher.until(lambda: "holding 6" in workspace.log(1) and len(workspace.events("replicated")) == 2)
     os.kill(child_named(launcher, "server-1"), signal.SIGKILL)
     holds[1].unlink()
     launcher.finish()
