@@ -15,12 +15,14 @@ install_wheel() {
     pip_install "$1" --force-reinstall --no-deps "$target/$1"/wheel/*.whl
 }
 
-# run_pytest ENVIRONMENT ARGUMENT...: runs tests, and records their times and those that are skipped.
+# run_pytest ENVIRONMENT ARGUMENT...: runs tests, and records their times and those that are skipped. A test that hangs
+# fails with the stacks of its threads.
 run_pytest() {
-    local log="$scratch/pytest.log" code=0 reason
+    local log="$scratch/pytest.log" code=0 reason timeout_s=900
+    if "$all"; then timeout_s=3600; fi
     PATH="$target/$1/bin:$PATH" WINDLASS_TEST_WHEEL="$(echo "$target/$1"/wheel/*.whl)" \
         "$target/$1/bin/python" -P -m pytest --color=no --durations 20 --numprocesses "$parallel_tests" --dist worksteal \
-        "${@:2}" | tee "$log" || code=$?
+        -o "faulthandler_timeout=$timeout_s" -o faulthandler_exit_on_timeout=true "${@:2}" | tee "$log" || code=$?
     sed -n 's/^SKIPPED //p' "$log" | while IFS= read -r reason; do skip "$1: some tests" "$reason"; done
     sed -nE 's/^([0-9.]+)s (call|setup) +/\1 /p' "$log" | record_test_times
     return "$code"

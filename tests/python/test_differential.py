@@ -10,6 +10,7 @@ import os
 import pytest
 from faults import IMPORT_PATH
 from interpreters import torch_python
+from workspace import Workspace
 
 torch = pytest.importorskip("torch")
 
@@ -45,9 +46,18 @@ def results(workspace, name, rank):
     return list(workspace.path.glob(f"{name}.{rank}.*.pt"))
 
 
-def difference(workspace, suite, name, workers):
-    """Describes how the workers' results differ from those of one process, or returns None if they match."""
-    expected = runner.run(suite, name)
+def differences(workspace, suite, names, workers):
+    """Describes how each case differs from one process. A case that matches has None."""
+    # A loader's processes must not be forked from this one, whose other threads may hold locks.
+    (directory := workspace.path / "alone").mkdir()
+    alone = workspace.enter_context(Workspace(directory))
+    alone.run(torch_python(), runner.__file__, suite, *names, env=IMPORT_PATH)
+    return {
+        name: difference(workspace, name, torch.load(*results(alone, name, 0)), workers) for name in names
+    }
+
+
+def difference(workspace, name, expected, workers):
     for rank in range(workers):
         if not (files := results(workspace, name, rank)):
             return f"worker {rank} has no result"
@@ -67,9 +77,7 @@ def assert_no_failures(failures):
 
 def check_handwritten(workspace, suite, names, workers):
     errors = launch(workspace, suite, names, workers)
-    assert_no_failures(
-        {name: errors.get(name) or difference(workspace, suite, name, workers) for name in names}
-    )
+    assert_no_failures(differences(workspace, suite, names, workers) | errors)
 
 
 def check_generated(workspace, capsys, seeds, workers, kills):
@@ -81,12 +89,8 @@ def check_generated(workspace, capsys, seeds, workers, kills):
     errors = launch(workspace, "generated", names, workers, flags)
     refusals = {file.stem: file.read_text() for file in workspace.path.glob("*.refused")}
     raised = [name for name in errors if "\nhint: " in refusals.get(name, "")]
-    failures = {
-        generated.Recipe.from_name(name): errors.get(name)
-        or difference(workspace, "generated", name, workers)
-        for name in names
-        if name not in raised
-    }
+    found = differences(workspace, "generated", [name for name in names if name not in raised], workers)
+    failures = {generated.Recipe.from_name(name): errors.get(name) or found[name] for name in found}
     matched = sum(failure is None for failure in failures.values())
     were_killed = [seed for seed in killed if (workspace.path / f"killed-{seed}").exists()]
     with capsys.disabled():

@@ -134,7 +134,7 @@ def test_a_site_without_epochs_is_not_counted_as_ready(study, remedy):
         later_cohorts = []
     else:
         sites[1].send_signal(signal.SIGINT)
-        sites[1].wait()
+        sites[1].finish(130)
         sites[1] = study.site(1)
         later_cohorts = [[0, 1]] * 2
     finish(*sites, server)
@@ -147,7 +147,7 @@ def test_a_study_waits_for_a_site_that_its_quorum_needs_to_return_with_more_epoc
     other, short = study.site(0), study.site(1, "--epochs 1")
     server.until(lambda: "1 of 2 are ready (out of epochs: s1)" in server.output)
     short.send_signal(signal.SIGINT)
-    short.wait()
+    short.finish(130)
     finish(other, study.site(1), server)
     study.assert_matches([[0, 1]] * 3, range(2))
 
@@ -159,7 +159,7 @@ def test_a_combiner_returns_with_its_site(study):
     other, short = study.site(0, "--epochs 4 --hold 2"), study.site(1, "--epochs 1")
     study.wait_until_held(2, 0)
     short.send_signal(signal.SIGINT)
-    short.wait()
+    short.finish(130)
     returned = study.site(1)
     server.until(lambda: server.output.count("north: joined") == 2)
     study.release(2)

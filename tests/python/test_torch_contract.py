@@ -202,7 +202,7 @@ def test_loaders_go_through_their_patches_and_reveal_their_position(spy):
 @pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
 def test_a_loader_draws_each_batch_s_indices_from_a_source_that_belongs_to_the_epoch(spy):
     calls, starts = spy(_patches.LOADER_NEXT_INDICES), spy(_patches.LOADER_PROCESSES)
-    loader = DataLoader(range(5), batch_size=2, num_workers=1, persistent_workers=True)
+    loader = DataLoader(range(5), batch_size=2, num_workers=1, persistent_workers=True, timeout=600)
     source = _compat.index_source_of(iterator := iter(loader))
     assert len(list(iterator)) == 3 <= len(calls) and starts == [(iterator, loader)]
     assert source is not None and _compat.index_source_of(iter(loader)) not in (None, source)
