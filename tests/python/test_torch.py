@@ -2,7 +2,6 @@
 
 import copy
 import re
-import sys
 from types import SimpleNamespace
 
 import numpy as np
@@ -227,8 +226,9 @@ def test_the_processes_of_torchrun_act_as_one_worker(workspace):
     if saves: print("error", (state - torch.tensor([1.0] * 6 + [0])).abs().max().item())
     dist.destroy_process_group()
     """)
-    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
-    done = workspace.run(*"windlass train --workers 2 --sync-every 5 --".split(), *torchrun, "script.py")
+    torchrun = [torch_python(), "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
+    command = "windlass train --workers 2 --sync-every 5 --".split()
+    done = workspace.run(*command, *torchrun, "script.py", env={"PYTHON_EXEC": torch_python()})
     assert float(re.search(r"^error (\S+)$", done.stdout, re.MULTILINE)[1]) < 0.3
 
 
