@@ -13,6 +13,11 @@ pub(crate) fn was_lost_at_end(run: &Path, role: Role) -> bool {
     })
 }
 
+/// Whether the run has taken a step before it ended.
+pub(crate) fn has_taken_steps(run: &Path) -> bool {
+    read(run).is_some_and(|status| status.steps > 0)
+}
+
 /// Whether the run has completed while this worker was not part of it.
 pub(crate) fn has_completed_without(run: &Path, role: Role) -> bool {
     read(run).is_some_and(|status| {

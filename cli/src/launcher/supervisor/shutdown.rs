@@ -18,7 +18,7 @@ use crate::launcher::children::{Exited, name_of};
 use crate::launcher::processes::COORDINATOR;
 use crate::launcher::restarts::Restarts;
 use crate::launcher::signals::Interrupts;
-use crate::run_dir::last_status::was_lost_at_end;
+use crate::run_dir::last_status::{has_taken_steps, was_lost_at_end};
 use crate::run_dir::{MODEL_FILE, model_file, script_result};
 
 /// How long the other processes get to exit on their own after server 0.
@@ -100,7 +100,9 @@ impl Supervisor {
         self.progress.clear();
         self.metrics.add_logged();
         let would_fail_again = self.monitor.status.as_ref().is_some_and(|status| status.repeats);
-        let can_resume = self.has_trained && !self.is_over && !would_fail_again && self.monitor.can_recover();
+        // A run may be interrupted before any status has shown that it is training.
+        let has_trained = self.has_trained || has_taken_steps(self.processes.directory());
+        let can_resume = has_trained && !self.is_over && !would_fail_again && self.monitor.can_recover();
         let RunMonitor { evaluations, last, best, .. } = self.monitor;
         RunOutcome {
             restarts: self.processes.restarts,
