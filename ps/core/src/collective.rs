@@ -8,6 +8,7 @@
 //! call, and their sequence numbers stay aligned.
 
 mod combine;
+mod lent;
 mod mismatch;
 pub mod node_sums;
 mod sum;
@@ -23,6 +24,7 @@ use windlass_common::wire::{
 };
 
 pub(crate) use combine::decode;
+pub use lent::LentElements;
 pub(crate) use sum::PartialSum;
 
 use crate::shard::{Effect, Reply};
@@ -53,6 +55,8 @@ pub(crate) struct ChunkContribution {
     pub(crate) elements: Arc<Vec<f32>>,
     /// The raw bytes that are forwarded to other members, or reduced in a `Combine` call.
     pub(crate) opaque: Blob,
+    /// The whole payload, in place of `elements` and `opaque`, if it has not been copied.
+    pub(crate) lent: Option<LentElements>,
     /// The sum that includes this member's elements, if they were sent through the server on its node.
     pub(crate) partial_sum: Option<PartialSum>,
     /// The streams that wait for the result. Each retry may add one.
@@ -63,7 +67,8 @@ pub(crate) struct ChunkContribution {
 impl ChunkContribution {
     fn bytes(&self) -> usize {
         let summed = self.partial_sum.as_ref().map_or(0, |sum| sum.elements.len() / sum.members.len());
-        4 * (self.elements.len() + summed) + self.opaque.len() + RowGradients::bytes(&self.chunk.rows)
+        let lent = self.lent.as_deref().map_or(0, <[f32]>::len);
+        4 * (self.elements.len() + lent + summed) + self.opaque.len() + RowGradients::bytes(&self.chunk.rows)
     }
 }
 

@@ -28,7 +28,7 @@ pub mod shard;
 mod scaling_tests;
 pub mod store;
 
-pub use collective::node_sums;
+pub use collective::{LentElements, node_sums};
 
 /// A point in time, in microseconds since the Unix epoch, as supplied by the shell.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

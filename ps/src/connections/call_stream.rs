@@ -2,15 +2,17 @@
 
 use std::sync::Arc;
 
-use bytemuck::cast_slice_mut;
+use bytemuck::{cast_slice, cast_slice_mut};
 use bytes::Bytes;
 use rkyv::util::AlignedVec;
 use tokio::sync::mpsc;
 use windlass_common::blob::{Blob, BlobBuilder, even_part};
 use windlass_common::ids::ShardId;
-use windlass_common::wire::{self, Body, Envelope, Header, Reject, STATE_BYTES_MAX};
-use windlass_ps_core::SessionId;
-use windlass_ps_core::shard::{Event, Reply, ScriptRequest, ScriptRequestKind, ScriptState, Upload};
+use windlass_common::wire::{self, Body, Chunk, Envelope, Header, Reject, STATE_BYTES_MAX};
+use windlass_ps_core::shard::{
+    ChunkPayload, Event, Reply, ScriptRequest, ScriptRequestKind, ScriptState, Upload,
+};
+use windlass_ps_core::{LentElements, SessionId};
 use windlass_transport::{Connection, FrameReceiver, FrameSender, Role, bytes_of};
 
 use crate::connections::error::SessionError;
@@ -29,6 +31,8 @@ pub(super) const HEADER_BYTES_MAX: usize = 32 << 10;
 /// The maximum number of replies queued for a stream. A window of chunks needs far fewer. The remaining
 /// capacity is for notices that queue up behind a slow transfer.
 pub(super) const QUEUED_REPLIES_MAX: usize = 4096;
+/// A shorter chunk is copied, because it would keep a much larger page or packet from being reused.
+const LENT_BYTES_MIN: usize = 16 << 10;
 
 /// Serves a stream until it ends. Its first frame, which names the shard, has been read.
 pub(crate) async fn serve(
@@ -96,7 +100,7 @@ impl CallReader {
             let kind = match header.body {
                 Body::Chunk(chunk) => {
                     chunk.check(from.worker, self.shard.push_reader.shape.codecs).map_err(invalid_call)?;
-                    let payload = read_blob(&mut self.receiver, chunk.payload_bytes()).await?;
+                    let payload = self.read_chunk(&chunk).await?;
                     ScriptRequestKind::Chunk(chunk, payload)
                 }
                 Body::NodeSum(sum) => {
@@ -119,6 +123,18 @@ impl CallReader {
             self.shard.request(Event::Script(ScriptRequest { session: self.session, from, kind })).await;
         }
         Ok(())
+    }
+
+    async fn read_chunk(&mut self, chunk: &Chunk) -> Result<ChunkPayload, SessionError> {
+        let bytes = chunk.payload_bytes() as usize;
+        if LentElements::suit(chunk)
+            && bytes >= LENT_BYTES_MIN
+            && bytes.is_multiple_of(size_of::<f32>())
+            && let Some(lent) = self.receiver.lend_payload(bytes, align_of::<f32>()).await?
+        {
+            return Ok(ChunkPayload::Lent(LentElements::new(AlignedFloats(lent))));
+        }
+        read_blob(&mut self.receiver, bytes as u64).await.map(ChunkPayload::Copied)
     }
 
     async fn read_upload(
@@ -158,6 +174,15 @@ impl CallReader {
             state: state_bytes.map(|total| ScriptState { part, total }),
             tables: self.shard.table_copies.take(),
         })
+    }
+}
+
+/// Bytes whose address and length are multiples of the size of a float.
+struct AlignedFloats(Bytes);
+
+impl AsRef<[f32]> for AlignedFloats {
+    fn as_ref(&self) -> &[f32] {
+        cast_slice(&self.0)
     }
 }
 

@@ -193,21 +193,41 @@ impl FrameReceiver {
         buffer: &mut Vec<u8>,
         consume: impl FnOnce(&[u8]) -> T,
     ) -> Result<T, FrameError> {
-        if bytes > 0 && self.format == PayloadFormat::Dense && !self.link.down.has_rate() {
-            self.begin_payload()?;
-            self.wait_for_payload(0, bytes).await?;
-            if self.buffered.len() >= bytes {
-                let consumed = consume(&self.buffered[..bytes]);
-                discard_buffered(&mut self.buffered, bytes);
-                self.record_payload_read(bytes).await;
-                self.end_payload(bytes);
-                return Ok(consumed);
-            }
-            self.end_payload(0);
+        if let Some(payload) = self.lend_payload(bytes, 1).await? {
+            return Ok(consume(&payload));
         }
         buffer.clear();
         self.payload_pieces(bytes, |piece| buffer.extend_from_slice(piece)).await?;
         Ok(consume(buffer))
+    }
+
+    /// Returns the next `bytes` of payload without a copy, if they arrive in one piece at a multiple of `alignment`.
+    /// Otherwise nothing is read.
+    ///
+    /// In shared memory, the bytes keep their pages until they are dropped, so the peer may have to wait before it
+    /// sends more on this stream. They must only be copied or read as numbers, as in [`with_payload`](Self::with_payload).
+    ///
+    /// # Errors
+    /// As [`payload`](Self::payload).
+    pub async fn lend_payload(
+        &mut self,
+        bytes: usize,
+        alignment: usize,
+    ) -> Result<Option<Bytes>, FrameError> {
+        if bytes == 0 || self.format != PayloadFormat::Dense || self.link.down.has_rate() {
+            return Ok(None);
+        }
+        self.begin_payload()?;
+        self.wait_for_payload(0, bytes).await?;
+        if self.buffered.len() < bytes || !self.buffered.as_ptr().addr().is_multiple_of(alignment) {
+            self.end_payload(0);
+            return Ok(None);
+        }
+        let payload = self.buffered.slice(..bytes);
+        discard_buffered(&mut self.buffered, bytes);
+        self.record_payload_read(bytes).await;
+        self.end_payload(bytes);
+        Ok(Some(payload))
     }
 
     /// Passes the next `bytes` of payload to `copy`, piece by piece as they arrive.

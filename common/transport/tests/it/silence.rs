@@ -224,6 +224,8 @@ async fn stalled_frame_times_out_and_reports_position() {
         assert_eq!(receiver.changes(&mut [0; 9]).await.unwrap_err(), read_stalled(FramePart::Payload, 5, 9));
         let (mut receiver, _guards) = raw(frame).await;
         header(&mut receiver).await.unwrap().unwrap();
+        // A part of the payload is not lent, and stays to be read.
+        assert_eq!(receiver.lend_payload(9, 1).await, Ok(None));
         let collected = receiver.with_payload(9, &mut Vec::new(), <[u8]>::len).await;
         assert_eq!(collected.unwrap_err(), read_stalled(FramePart::Payload, 5, 9));
         let (mut receiver, _guards) = raw(frame).await;
@@ -289,6 +291,7 @@ fn every_public_async_fn_has_known_bound() {
         "skip_payload",
         "payload_pieces",
         "with_payload",
+        "lend_payload",
     ];
     let by_connection = ["accept", "accept_stream", "open_stream", "closed", "offer_shared_memory"];
     let known = by_deadline.iter().chain(&by_stall_timeout).chain(&by_connection);

@@ -142,7 +142,7 @@ fn sum_chunks(summands: Vec<WorkerChunk>) -> Option<Effect> {
     let (mut chunks, mut terms, mut notes) = (Vec::new(), Vec::new(), Vec::new());
     for WorkerChunk { worker, incarnation, chunk, payload, .. } in summands {
         let (_, weight) = sum::size_and_weight(&chunk);
-        terms.extend((weight > 0.0).then(|| (Arc::clone(payload.words()), weight as f32)));
+        terms.extend((weight > 0.0).then(|| (sum::Term::Owned(Arc::clone(payload.words())), weight as f32)));
         notes.extend_from_slice(&payload[payload.len() - chunk.note_bytes()..]);
         chunks.push((worker, incarnation, chunk));
     }

@@ -1,4 +1,4 @@
-//! Sums f32 contributions in a fixed order, reusing the buffer of the first contribution.
+//! Sums f32 contributions in a fixed order, reusing the buffer of the first contribution unless it is lent.
 //!
 //! If the plan groups the workers by node, each node's contributions are added in rank order, and then the
 //! nodes' sums are added in node order. The result does not depend on whether a node's sum was computed by
@@ -8,13 +8,29 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use windlass_common::ids::WorkerId;
-use windlass_common::kernels::reduce::accumulate;
+use windlass_common::kernels::reduce::{ScaledContribution, accumulate, scaled_mean};
 use windlass_common::wire::{Chunk, CollectiveOp};
 
-use super::ChunkContribution;
+use super::{ChunkContribution, LentElements};
 
-/// One term of a weighted sum: a buffer of elements, possibly followed by other data, and its weight.
-type WeightedTerm = (Arc<Vec<f32>>, f32);
+/// One term of a weighted sum, with its weight.
+type WeightedTerm = (Term, f32);
+
+/// The elements of a term, possibly followed by other data.
+#[derive(Debug)]
+pub(super) enum Term {
+    Owned(Arc<Vec<f32>>),
+    Lent(LentElements),
+}
+
+impl Term {
+    fn elements(&self) -> &[f32] {
+        match self {
+            Self::Owned(elements) => elements,
+            Self::Lent(elements) => elements,
+        }
+    }
+}
 
 /// The sum that a node's server has sent in place of its workers' elements.
 #[derive(Clone, Debug)]
@@ -36,11 +52,22 @@ pub(super) fn size_and_weight(chunk: &Chunk) -> (usize, f64) {
 pub(super) fn add(terms: Vec<WeightedTerm>, len: usize, divisor: Option<f32>) -> Option<Vec<f32>> {
     let mut terms = terms.into_iter();
     let (first, factor) = terms.next()?;
-    let mut sum = Arc::unwrap_or_clone(first);
-    sum.truncate(len);
-    let others = Vec::from_iter(terms.as_slice().iter().map(|(elements, factor)| (&elements[..], *factor)));
-    accumulate(&mut sum, factor, &others, divisor);
-    Some(sum)
+    let others = terms.as_slice().iter().map(|(term, factor)| (&term.elements()[..len], *factor));
+    Some(match first {
+        Term::Owned(first) => {
+            let mut sum = Arc::unwrap_or_clone(first);
+            sum.truncate(len);
+            accumulate(&mut sum, factor, &Vec::from_iter(others), divisor);
+            sum
+        }
+        Term::Lent(first) => {
+            let all = std::iter::once((&first[..], factor)).chain(others);
+            let (all, mut sum) =
+                (all.map(|(values, scale)| ScaledContribution { values, scale }), vec![0.0; len]);
+            scaled_mean(all, divisor.unwrap_or(1.0), &mut sum).expect("chunks are checked when they arrive");
+            sum
+        }
+    })
 }
 
 /// Takes the elements out of the contributions, and returns those with a positive weight.
@@ -49,9 +76,12 @@ pub(super) fn take_terms<'a>(
 ) -> Vec<WeightedTerm> {
     let term = |own: &mut ChunkContribution| {
         let (_, weight) = size_and_weight(&own.chunk);
-        let elements = match own.chunk.call.operation {
-            CollectiveOp::Combine { .. } => Arc::clone(std::mem::take(&mut own.opaque).words()),
-            _ => std::mem::take(&mut own.elements),
+        let elements = match (own.lent.take(), &own.chunk.call.operation) {
+            (Some(lent), _) => Term::Lent(lent),
+            (None, CollectiveOp::Combine { .. }) => {
+                Term::Owned(Arc::clone(std::mem::take(&mut own.opaque).words()))
+            }
+            (None, _) => Term::Owned(std::mem::take(&mut own.elements)),
         };
         (weight > 0.0).then_some((elements, weight as f32))
     };
@@ -75,7 +105,7 @@ pub(super) fn take_node_terms(
             Some(partial) => has_weight.then_some(partial.elements),
             None => add(take_terms(members.into_iter()), len, None).map(Arc::new),
         };
-        sum.map(|sum| (sum, 1.0))
+        sum.map(|sum| (Term::Owned(sum), 1.0))
     };
     by_node.into_values().filter_map(term).collect()
 }

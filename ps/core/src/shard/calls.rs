@@ -11,8 +11,8 @@ use windlass_common::blob::Blob;
 use windlass_common::ids::{GroupId, Step, WorkerId};
 use windlass_common::wire::{Chunk, CollectiveOp, Envelope, NodeSum, Reject, WaitReason};
 
-use super::{Effect, Reply, ScriptRequest, ScriptRequestKind, Shard, rows};
-use crate::collective::{self, ChunkContribution, GroupCalls, MemberState, PartialSum};
+use super::{ChunkPayload, Effect, Reply, ScriptRequest, ScriptRequestKind, Shard, rows};
+use crate::collective::{self, ChunkContribution, GroupCalls, LentElements, MemberState, PartialSum};
 use crate::ledger::Ledger;
 use crate::store::PushedGradient;
 use crate::{SessionId, Time};
@@ -59,17 +59,26 @@ impl<B: PushedGradient> Shard<B> {
         now: Time,
         session: SessionId,
         worker: WorkerId,
-        (chunk, payload): (Chunk, Blob),
+        (chunk, payload): (Chunk, ChunkPayload),
         out: &mut Vec<Effect>,
     ) -> Result<(), Reject> {
         chunk.check(worker, self.shape.codecs).map_err(invalid_call)?;
         let (group, index, codec) =
             (chunk.call.group.id, chunk.index, chunk.call.operation.codecs(self.shape.codecs).push);
-        let (elements, opaque) = collective::decode(&chunk, payload, codec)?;
+        let ((elements, opaque), lent) = match payload {
+            ChunkPayload::Copied(payload) => (collective::decode(&chunk, payload, codec)?, None),
+            ChunkPayload::Lent(lent) => {
+                let (expected, found) = (chunk.payload_bytes(), 4 * lent.len() as u64);
+                if expected != found || !LentElements::suit(&chunk) {
+                    return Err(Reject::WrongPayload { expected, found });
+                }
+                (Default::default(), Some(lent))
+            }
+        };
         let (partial_sum, sessions) = (None, vec![session]);
         self.contribute(
             worker,
-            ChunkContribution { chunk, elements, opaque, partial_sum, sessions, arrived_at: now },
+            ChunkContribution { chunk, elements, opaque, lent, partial_sum, sessions, arrived_at: now },
             out,
         )?;
         self.complete_chunk(now, group, index, out);
@@ -99,6 +108,7 @@ impl<B: PushedGradient> Shard<B> {
                 opaque: notes.split_off(..chunk.note_bytes()).unwrap_or_default().into(),
                 chunk,
                 elements: Arc::default(),
+                lent: None,
                 partial_sum: Some(PartialSum {
                     members: members.clone(),
                     elements: Arc::clone(payload.words()),

@@ -12,10 +12,10 @@ use windlass_common::wire::{
     Reject, Report, ResumePoint, RowRequest, SettledPushRecord, ShardCommand, WaitReason, WorkCounts,
 };
 
-use crate::SessionId;
 use crate::residuals::Residual;
 use crate::shard::{ScriptState, ShardImage, Upload};
 use crate::store::{SharedSlice, Snapshot};
+use crate::{LentElements, SessionId};
 
 /// An input to a shard. `B` is the buffer type that holds the gradient of a push.
 #[derive(Debug)]
@@ -85,11 +85,20 @@ pub struct ScriptRequest {
     pub kind: ScriptRequestKind,
 }
 
+/// The payload of a chunk.
+#[derive(Clone, Debug)]
+pub enum ChunkPayload {
+    /// A copy, whose memory the shard may reuse.
+    Copied(Blob),
+    /// The original, for a chunk that [suits](LentElements::suit) that.
+    Lent(LentElements),
+}
+
 /// The operation that a [`ScriptRequest`] requests.
 #[derive(Clone, Debug)]
 pub enum ScriptRequestKind {
     /// A chunk of a collective call, with its payload.
-    Chunk(Box<Chunk>, Blob),
+    Chunk(Box<Chunk>, ChunkPayload),
     /// The sum of a node's chunks, which the node's server sends under the identity of the first worker.
     NodeSum(NodeSum, Blob),
     /// An upload of this shard's part of a publication.

@@ -49,7 +49,8 @@ use collect_residuals::ResidualCollector;
 use cut::CutState;
 pub use cut::{ShardImage, ShardState};
 pub use event::{
-    Effect, Event, Reply, Request, ResidualsMessage, ResidualsPart, ScriptRequest, ScriptRequestKind,
+    ChunkPayload, Effect, Event, Reply, Request, ResidualsMessage, ResidualsPart, ScriptRequest,
+    ScriptRequestKind,
 };
 pub use exports::{ExportKind, RoundPart};
 use publications::Publications;

@@ -13,13 +13,15 @@ use windlass_common::embedding::Tables;
 use windlass_common::ids::{ClientId, GroupId, ServerId, ShardId, Stage, Step, WorkerId};
 use windlass_common::slice_map::SliceMap;
 use windlass_common::wire::{
-    self, Body, CallId, ControlRequest, ControlResponse, Envelope, Fetch, Group, OnFinished, Reject, Signals,
-    StageInfo, WorkerReport,
+    self, Body, CallId, Chunk, ControlRequest, ControlResponse, Envelope, Fetch, Group, OnFinished, Reject,
+    Signals, StageInfo, WorkerReport,
 };
-use windlass_ps_core::SessionId;
 use windlass_ps_core::coordinator;
 use windlass_ps_core::node_sums::WorkerChunk;
-use windlass_ps_core::shard::{self, Reply, Request, ScriptRequest, ScriptRequestKind, ScriptState, Upload};
+use windlass_ps_core::shard::{
+    self, ChunkPayload, Reply, Request, ScriptRequest, ScriptRequestKind, ScriptState, Upload,
+};
+use windlass_ps_core::{LentElements, SessionId};
 use windlass_worker_core::collective::{CallContext, Collective, Gathered, Piece};
 use windlass_worker_core::{self as core, AckPolicy, Work, Worker};
 
@@ -248,7 +250,7 @@ impl<'a> Client<'a> {
                         let summand = WorkerChunk { session, worker, incarnation, members, chunk, payload };
                         self.mailbox.borrow_mut().outgoing.push(Outgoing::Summand(key, Box::new(summand)));
                     }
-                    None => self.request(shard, direct, ScriptRequestKind::Chunk(Box::new(chunk), payload)),
+                    None => self.request(shard, direct, chunk_request(chunk, payload)),
                 }
             }
         }
@@ -552,4 +554,14 @@ impl<'a> Client<'a> {
 
 async fn receive(mailbox: &RefCell<Mailbox>) -> Incoming {
     poll_fn(|_| mailbox.borrow_mut().incoming.pop_front().map_or(Poll::Pending, Poll::Ready)).await
+}
+
+/// Lends about half of the payloads that can be lent, as if their workers shared memory with the server.
+fn chunk_request(chunk: Chunk, payload: Blob) -> ScriptRequestKind {
+    let is_odd = payload.iter().fold(0, |parity, byte| parity ^ byte) % 2 == 1;
+    let payload = match is_odd && LentElements::suit(&chunk) {
+        true => ChunkPayload::Lent(LentElements::new(payload.words().to_vec())),
+        false => ChunkPayload::Copied(payload),
+    };
+    ScriptRequestKind::Chunk(Box::new(chunk), payload)
 }
