@@ -69,6 +69,7 @@ class System:
 
 DDP, AVERAGE, GRADIENTS = System("ddp"), System(), System("gradients")
 BF16, INT8 = (f"--push-codec {codec} --pull-codec {codec}" for codec in ("bf16", "int8"))
+UNCHANGED = System("ddp", "--mode sync")
 ONE_SERVER = System(flags="--servers 1")
 ASYNC, IN_FLIGHT = "--mode async", "--mode async --in-flight 2"
 
@@ -77,7 +78,8 @@ ASYNC, IN_FLIGHT = "--mode async", "--mode async --in-flight 2"
 class Case:
     """A model on a network. The first system is the one that the others are compared with."""
 
-    millions: int
+    # Each has a million parameters, unless the script's flags set another width.
+    layers: int
     network: Network
     systems: list[System] = field(default_factory=lambda: [DDP, AVERAGE])
     workers: int = 2
@@ -102,7 +104,8 @@ def _computing(*systems: System, script_flags: str = "") -> Case:
 
 
 CASES = {
-    "one-node": Case(25, Network(1)),
+    "one-node": Case(25, Network(1), [DDP, AVERAGE, UNCHANGED]),
+    "small-model": Case(4, Network(1), [DDP, AVERAGE, UNCHANGED], steps=1000, script_flags="--width 150"),
     "six-nodes": Case(2, Network(6, 60, burst_kib=128), workers=6, steps=5, tcp="cubic"),
     "three-per-node": Case(2, Network(2, 60, burst_kib=128), workers=6, steps=5, tcp="cubic"),
     "gigabit": Case(25, Network(2, 1000, burst_kib=128), tcp="cubic"),
@@ -112,7 +115,7 @@ CASES = {
         AVERAGE, DDP, System("gradients", ASYNC), System("gradients", f"{ASYNC} --overlap")
     ),
     "in-flight": _computing(AVERAGE, System("gradients", IN_FLIGHT), script_flags="--clips"),
-    "in-flight-ddp": _computing(System("ddp", "--mode sync"), System("ddp", IN_FLIGHT)),
+    "in-flight-ddp": _computing(UNCHANGED, System("ddp", IN_FLIGHT)),
     "four-workers": Case(25, Network(1), workers=4),
     "gradients": Case(25, Network(1), [DDP, GRADIENTS]),
     "two-nodes-other": Case(25, Network(2), [DDP, GRADIENTS, System(flags=BF16)]),
@@ -141,7 +144,7 @@ def commands(case: Case, system: System) -> list[list[str]]:
     if system.environment:
         python, windlass = (str(system.environment / "bin" / name) for name in ("python", "windlass"))
     module = ["-m", "windlass"] if system.way == "ddp" and system != DDP else []
-    script = ["--", python, *module, str(SCRIPT), system.way, str(case.millions), str(case.steps)]
+    script = ["--", python, *module, str(SCRIPT), system.way, str(case.layers), str(case.steps)]
     script += case.script_flags.split()
     flags = ["--workers", str(case.workers), *system.arguments()]
     if case.network.nodes == 1 and system == DDP:
@@ -261,7 +264,7 @@ def main() -> None:
         repeats = [[measure(case, system) for system in case.systems] for _ in range(arguments.repeats)]
         for index, system in enumerate(case.systems):
             runs = [repeat[index] for repeat in repeats]
-            figures = [f"{statistics.median(run[key] for run in runs):.3f} {key}" for key in runs[0]]
+            figures = [f"{statistics.median(run[key] for run in runs):.4g} {key}" for key in runs[0]]
             if index > 0:
                 ratios = (repeat[0]["s per step"] / repeat[index]["s per step"] for repeat in repeats)
                 figures.append(f"{statistics.median(ratios):.2f} times the throughput of {case.systems[0]}")

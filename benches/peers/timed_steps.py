@@ -1,6 +1,6 @@
 """Times the steps of a model that has many parameters and almost no computation, as on a fast GPU.
 
-    python timed_steps.py ddp|average|gradients MILLIONS STEPS [--device-ms MS] [--clips]
+    python timed_steps.py ddp|average|gradients LAYERS STEPS [--device-ms MS] [--clips] [--width N]
 
 `sizes.py` starts it, as a rank of DDP or as a worker of Windlass with that `share=`.
 """
@@ -18,14 +18,13 @@ import torch
 from torch import nn
 
 WARM_UP_STEPS = 2
-WIDTH = 1000
 
 
 class Residual(nn.Linear):
-    """A layer with a million parameters, which waits as if a GPU were computing it."""
+    """A square layer, which waits as if a GPU were computing it."""
 
-    def __init__(self, device_s: float) -> None:
-        super().__init__(WIDTH, WIDTH)
+    def __init__(self, width: int, device_s: float) -> None:
+        super().__init__(width, width)
         self.device_s = device_s
 
     def forward(self, input: torch.Tensor) -> torch.Tensor:
@@ -52,10 +51,10 @@ def thread_times_ms() -> dict[str, float]:
     return times
 
 
-def main(way: Any, millions: int, steps: int, device_ms: float, clips: bool) -> None:
+def main(way: Any, layers: int, steps: int, device_ms: float, clips: bool, width: int) -> None:
     """Prints the median time of a step, and the mean CPU time of each thread."""
     torch.set_num_threads(1)
-    model: nn.Module = nn.Sequential(*(Residual(device_ms / 1000 / millions) for _ in range(millions)))
+    model: nn.Module = nn.Sequential(*(Residual(width, device_ms / 1000 / layers) for _ in range(layers)))
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4, fused=True)
     if way == "ddp":
         torch.distributed.init_process_group("gloo")
@@ -70,7 +69,7 @@ def main(way: Any, millions: int, steps: int, device_ms: float, clips: bool) -> 
             before = thread_times_ms()
         began = time.perf_counter()
         optimizer.zero_grad()
-        model(torch.randn(2, WIDTH)).square().mean().backward()
+        model(torch.randn(2, width)).square().mean().backward()
         if clips:
             nn.utils.clip_grad_norm_(model.parameters(), 1)
         optimizer.step()
@@ -89,8 +88,9 @@ def main(way: Any, millions: int, steps: int, device_ms: float, clips: bool) -> 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser()
     parser.add_argument("way")
-    parser.add_argument("millions", type=int)
+    parser.add_argument("layers", type=int)
     parser.add_argument("steps", type=int)
     parser.add_argument("--device-ms", type=float, default=0)
     parser.add_argument("--clips", action="store_true")
+    parser.add_argument("--width", type=int, default=1000, help="the default gives a million parameters")
     main(**vars(parser.parse_args()))

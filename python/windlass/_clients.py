@@ -19,6 +19,7 @@ from ._runtime._generators import Generators
 from ._runtime._launcher import launcher, launcher_if_training
 from ._session import session
 from ._state import _random, _tree
+from ._state._devices import may_use_gpus
 from ._state._layout import Arrays, Flat, FlatLayout
 from ._windlass import Client, Refused, RunEnded, WindlassError
 
@@ -74,7 +75,7 @@ class ClientCalls:
         # A script may create its generator during the first call.
         if self._count <= 2:
             self._generators.find()
-        _random.reseed(*self._seeds, 1, *numbers)
+        _random.reseed(*self._seeds, 1, *numbers, has_gpus=may_use_gpus())
         self._generators.reseed_keras(1, *numbers)
         is_checked = link.size > 1 and self._count <= max(_agreement.STEPS)
         session.client_log = functools.partial(_log, run)
@@ -237,9 +238,7 @@ class _Trainer:
                     hint="give every client at least one example, or use fewer clients",
                 )
             _log_metrics(self.run, metrics)
-        delta = np.empty_like(values)
-        self.layout.pack(trained, delta)
-        np.subtract(values, delta, out=delta)
+        delta = self.layout.subtract(values, trained)
         _check_finite(delta, f"the update of client {client} in round {round_}")
         self.states.save(client, round_, serialize(config.get("state", state), client))
         return _Update(delta, examples, float(metrics.get("loss", math.nan)), _work(metrics))

@@ -3,6 +3,7 @@
 A GPU here is any device other than the CPU. Nothing in this module initializes one, or imports PyTorch.
 """
 
+import functools
 import sys
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
@@ -42,6 +43,19 @@ def initialized_gpus() -> dict[str, list[Any]]:
             indices += [getattr(module, "current_device", int)(), *range(module.device_count())]
             found[kind] = [torch.device(kind, index) for index in dict.fromkeys(indices)]
     return found
+
+
+def may_use_gpus() -> bool:
+    """Whether PyTorch has a GPU that it could use, now or later."""
+    if (torch := sys.modules.get("torch")) is None or torch.__version__ < "2.7":
+        return True
+    kind = torch.accelerator.current_accelerator()
+    return kind is not None and _has_devices(kind.type)
+
+
+@functools.cache
+def _has_devices(kind: str) -> bool:
+    return bool(sys.modules["torch"].get_device_module(kind).device_count())
 
 
 def hardware() -> str:

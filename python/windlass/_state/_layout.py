@@ -26,6 +26,13 @@ class FlatLayout:
         for array, view in zip(arrays, self.views(into), strict=True):
             view[...] = np.asarray(array).reshape(view.shape)
 
+    def subtract(self, flat: Flat, arrays: Iterable[ArrayLike]) -> Flat:
+        """Returns `flat` minus the packed arrays."""
+        result = np.empty_like(flat)
+        for array, first, out in zip(arrays, self.views(flat), self.views(result), strict=True):
+            np.subtract(first, np.asarray(array, out.dtype).reshape(out.shape), out=out)
+        return result
+
     def views(self, flat: Flat) -> Arrays:
         """Returns the arrays in a flat buffer without copying them, as float32 or complex64."""
         return [

@@ -34,6 +34,8 @@ _secret: set[str] = set()
 _default_torch_seeds: set[int] = set()
 # The seed that PyTorch would have now, if the script had imported it earlier.
 _late_torch_seed: int | None = None
+# Turns seeds into states for NumPy. Creating a generator takes ten times as long as seeding one.
+_numpy_seeder = np.random.RandomState(0)
 
 
 def seed_unseeded_builtins() -> None:
@@ -119,13 +121,14 @@ def derive(*numbers: int) -> int:
     return int(np.random.SeedSequence(numbers).generate_state(1)[0])
 
 
-def _seed(seed: int | None, names: Collection[str]) -> None:
+def _seed(seed: int | None, names: Collection[str], has_gpus: bool = True) -> None:
     """Seeds these generators, with entropy from the operating system if `seed` is None."""
     global _late_torch_seed
     if "python" in names:
         random.seed(seed)
     if "numpy" in names:
-        np.random.set_state(np.random.RandomState(seed).get_state())
+        _numpy_seeder.seed(seed)
+        np.random.set_state(_numpy_seeder.get_state())
     if "torch" not in names:
         return
     if (torch := sys.modules.get("torch")) is None:
@@ -135,12 +138,16 @@ def _seed(seed: int | None, names: Collection[str]) -> None:
     else:
         if not is_torch_seeded():
             _default_torch_seeds.add(seed)
-        torch.manual_seed(seed)
+        (torch if has_gpus else torch.default_generator).manual_seed(seed)
 
 
-def reseed(*numbers: int) -> None:
-    """Seeds all generators from these numbers, except the secret ones."""
-    _seed(derive(*numbers), _GENERATORS - _secret)
+def reseed(*numbers: int, has_gpus: bool = True) -> None:
+    """Seeds all generators from these numbers, except the secret ones.
+
+    PyTorch takes about a millisecond to record the seed for GPUs that may start later. Pass
+    `has_gpus=False` to skip that.
+    """
+    _seed(derive(*numbers), _GENERATORS - _secret, has_gpus)
 
 
 def draw_seeds() -> tuple[int, int, int]:

@@ -19,7 +19,8 @@ class TreeFiles:
 
     def _numbers(self, directory: str) -> list[int]:
         with contextlib.suppress(FileNotFoundError):
-            return sorted(int(name) for name in os.listdir(self.directory / directory) if name.isdecimal())
+            names = os.listdir(os.path.join(self.directory, directory))
+            return sorted(int(name) for name in names if name.isdecimal())
         return []
 
     def _read(self, name: str) -> Any:
