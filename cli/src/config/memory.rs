@@ -117,7 +117,7 @@ fn on_server(plan: &Plan, model: u64) -> u64 {
         Mode::Sync { .. } => workers,
         // A masked update has 8 bytes per parameter.
         Mode::Fedavg(fedavg) if plan.aggregator.secure => 2 * u64::from(fedavg.asked),
-        Mode::Fedavg(fedavg) => fedavg.asked.into(),
+        Mode::Fedavg(fedavg) => plan.round_pushes_max(fedavg).into(),
         Mode::Softsync { buffer, .. } | Mode::Fedbuff { buffer, .. } => workers + u64::from(*buffer),
         // Versions that are replaced while workers are still sent them; for some rules also the version that
         // each worker has.

@@ -144,7 +144,7 @@ impl Plan {
         let (flag, held, what) = match &self.mode {
             Mode::Sync { .. } => ("--workers", self.cluster.workers, pushes),
             Mode::Fedavg(_) if self.study.is_some() => ("--sites", self.cluster.workers, pushes),
-            Mode::Fedavg(fedavg) => ("--ask", fedavg.asked, pushes),
+            Mode::Fedavg(fedavg) => ("--ask", self.round_pushes_max(fedavg), pushes),
             Mode::Softsync { buffer, .. } | Mode::Fedbuff { buffer, .. } => ("--buffer", *buffer, pushes),
             mode if mode.compensation().is_some() => {
                 let versions = self.cluster.workers_max().saturating_mul(mode.in_flight());

@@ -11,6 +11,7 @@ mod check;
 mod checkpoints;
 mod cluster;
 mod federated;
+mod folding;
 mod hashed;
 mod heterogeneity;
 mod log;
@@ -38,6 +39,7 @@ pub use cluster::{Cluster, LEASE_S, STALL_TIMEOUT_S};
 pub use federated::{
     CLIENTS_MAX, COHORT_MAX, ClientWeighting, Fedavg, Hosting, LocalWork, ROUNDS_MAX, Sampler, StragglerWork,
 };
+pub use folding::Folding;
 pub use hashed::{FilePosition, HashedSchema, IndexedFile};
 pub use heterogeneity::{
     Heterogeneity, LINK_RATE_RANGE, LinkLatency, LinkRate, SIGMA_MAX, SLOW_FACTOR_MAX, STEP_TIME_MAX_US,

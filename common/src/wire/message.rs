@@ -455,6 +455,10 @@ pub enum ShardCommand {
     Start,
     /// A federated round is open for these clients. Sent again when they are assigned to other workers.
     Open { step: Step, tasks: Vec<ClientTask> },
+    /// Adds these held pushes to the round's running sum, which frees their memory. They count even if their
+    /// workers restart. The sum continues with a client of `next_worker`, for which the other workers wait if
+    /// they are too far ahead.
+    Fold { step: Step, pushes: Vec<CohortEntry>, next_worker: Option<WorkerId> },
     /// Closes the step with these pushes, which are the same on every shard. An empty cohort abandons the
     /// step and leaves the parameters unchanged. Other held pushes become late, except in softsync and
     /// fedbuff, where they remain held for a later step. The command is ignored unless the step is open.

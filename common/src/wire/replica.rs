@@ -17,11 +17,14 @@ use crate::ids::{Examples, Incarnation, MembershipVersion, ServerId, Stage, Step
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub enum LogEntry {
     /// The complete state of the shard. The payload holds the parameters and optimizer state of each slice,
-    /// then the parameters of the previous step if they are retained, and then the script's state.
+    /// then the parameters of the previous step if they are retained, the round's running sum if there is one,
+    /// and the script's state.
     FullCopy(Box<ShardCopy>),
     /// A push that was being held when the full copy was taken. The payload is exactly as the worker encoded
     /// it.
     Held(LoggedPush),
+    /// A held push that is in the running sum of the full copy. It has no payload.
+    Folded(LoggedPush),
     /// A push was applied or held. The payload is exactly as the worker encoded it or, if `is_compensated` is
     /// set, the corrected gradient.
     Push { at_us: u64, logged: LoggedPush, is_compensated: bool },
@@ -50,7 +53,9 @@ impl LogEntry {
     /// The pushes in this entry.
     pub fn pushes(&self) -> &[LoggedPush] {
         match self {
-            Self::Held(logged) | Self::Push { logged, .. } => std::slice::from_ref(logged),
+            Self::Held(logged) | Self::Folded(logged) | Self::Push { logged, .. } => {
+                std::slice::from_ref(logged)
+            }
             Self::Step { pushes, .. } => pushes,
             _ => &[],
         }
@@ -75,7 +80,7 @@ impl LogEntry {
             }
             Self::Held(logged) | Self::Push { logged, .. } => logged.push.payload_bytes,
             Self::Step { payload_bytes, .. } | Self::Assign { payload_bytes, .. } => *payload_bytes,
-            Self::Command { .. } | Self::Digest { .. } | Self::InSync => 0,
+            Self::Folded(_) | Self::Command { .. } | Self::Digest { .. } | Self::InSync => 0,
         }
     }
 }
@@ -132,6 +137,8 @@ pub struct ShardCopy {
     pub updates: Vec<u64>,
     /// Describes the parameters of the previous step, if they are retained.
     pub previous: Option<PreviousSnapshot>,
+    /// Whether the open round has a running sum.
+    pub has_running_sum: bool,
     /// The run's current stage, which is the period between two barriers.
     pub stage: Stage,
     /// The latest publication. `assignments` counts the versions that publications have produced.

@@ -317,8 +317,11 @@ impl Ledger {
             return Admission::Rejected(Reject::SequenceGap { expected, found: sequence });
         }
         if sequence == expected {
-            // A new push evicts the oldest entry, which must already be settled.
-            if entry.outcomes.len() == self.outcomes_max && entry.outcomes.front() == Some(&None) {
+            // A new push evicts the oldest entry, which must already be settled. A worker that restarts can
+            // leave void pushes after those that stay held, and these do not count.
+            let counted = || entry.outcomes.iter().filter(|o| **o != Some(Outcome::Void)).count();
+            let is_full = entry.outcomes.len() >= self.outcomes_max && entry.outcomes.front() == Some(&None);
+            if is_full && counted() >= self.outcomes_max {
                 let limit = self.outcomes_max as u64;
                 return Admission::Rejected(Reject::TooManyHeld { worker, limit });
             }
@@ -343,7 +346,7 @@ impl Ledger {
     pub fn accept_push(&mut self, worker: WorkerId, next: Step) {
         let capacity = self.outcomes_max;
         let entry = self.entry_mut(worker);
-        if entry.outcomes.len() == capacity {
+        while entry.outcomes.len() >= capacity && entry.outcomes.front().is_some_and(Option::is_some) {
             entry.outcomes.pop_front();
         }
         entry.outcomes.push_back(None);

@@ -87,8 +87,8 @@ pub enum RejoinRule {
     /// The pushes stay applied on the shards that received them, and are void on the others. The worker
     /// resumes after the last push that any shard has.
     SkipMissing,
-    /// The pushes are void on every shard. The worker's sequence numbers continue after the last push that
-    /// any shard has.
+    /// The pushes are void on every shard, unless they are in a round's running sum. The worker's sequence
+    /// numbers continue after the last push that any shard has.
     ///
     /// In fedavg, the worker retrains its clients for the open round. The results are bitwise identical,
     /// because a client's training depends only on the plan, seed, client, round and pulled parameters.

@@ -70,7 +70,7 @@ impl StandbyHandle {
     }
 
     /// Returns the maximum number of floats in one entry. The largest entry is the shard's full state: its
-    /// parameters, the optimizer state, the previous step's parameters, and the reference if pulls use
+    /// parameters, the optimizer state, the previous step's parameters or a round's running sum, and the reference if pulls use
     /// patches.
     fn floats_max(&self) -> u64 {
         let reference = u64::from(Patch::for_codec(self.plan.codecs.pull).is_some());

@@ -136,6 +136,7 @@ impl PullChecker {
             }
             ShardCommand::Conclude => self.is_concluded = true,
             ShardCommand::Close { .. }
+            | ShardCommand::Fold { .. }
             | ShardCommand::Membership { .. }
             | ShardCommand::Settle { .. }
             | ShardCommand::Finalize

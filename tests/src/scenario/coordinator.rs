@@ -368,6 +368,7 @@ impl CoordinatorHarness {
             | ShardCommand::DropRestartPoint
             | ShardCommand::Start
             | ShardCommand::Open { .. }
+            | ShardCommand::Fold { .. }
             | ShardCommand::Close { .. }
             | ShardCommand::Reject { .. }
             | ShardCommand::Export

@@ -94,6 +94,10 @@ pub(super) fn command(command: &ShardCommand) -> String {
         | ShardCommand::CloseWith { step, cohort: entries, .. } => {
             format!("close step={step} with {}", cohort(entries))
         }
+        ShardCommand::Fold { step, pushes, next_worker } => {
+            let next = next_worker.map(|worker| format!(", then wait for {}", worker_name(worker)));
+            format!("fold step={step} {}{}", cohort(pushes), next.unwrap_or_default())
+        }
         ShardCommand::Reject { entry } => {
             format!("reject {} push={}", client(entry.client, entry.worker), entry.sequence)
         }

@@ -253,6 +253,7 @@ impl Coordinator {
             if let Some(worker) = self.workers.get_mut(&id) {
                 worker.fence();
             }
+            self.rounds.iter_mut().for_each(|rounds| rounds.void_pushes(id));
         }
         if !lost.is_empty() {
             self.broadcast_membership(&[], out);

@@ -498,6 +498,16 @@ impl Coordinator {
         let cohort = cohort.and_then(|cohort| self.enforce_quorum(now, cohort));
         if let Some(cohort) = cohort.and_then(|cohort| self.reject_outliers(cohort, out)) {
             self.close_or_aggregate(now, cohort, out);
+        } else {
+            self.fold_if_due(out);
+        }
+    }
+
+    fn fold_if_due(&mut self, out: &mut Vec<Effect>) {
+        let is_lost = |id| self.workers.get(&id).is_none_or(|w| !w.is_active());
+        let rounds = self.rounds.as_mut().filter(|_| self.phase == Phase::Training);
+        if let Some(command) = rounds.and_then(|rounds| rounds.next_fold(is_lost)) {
+            self.broadcast_command(&command, out);
         }
     }
 

@@ -21,11 +21,13 @@
 //! The conditions are checked on every push, and a round selects up to 16,384 clients, so `OpenRound`
 //! maintains the necessary sets incrementally.
 
+mod folds;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use windlass_common::cohort::{self, ClientAssignment};
 use windlass_common::ids::{ClientId, Step, WorkerId};
-use windlass_common::plan::{Fedavg, Hosting, Plan, Sampler};
+use windlass_common::plan::{Fedavg, Folding, Hosting, Plan, Sampler};
 use windlass_common::wire::{ClientTask, CohortEntry};
 
 use crate::Time;
@@ -35,6 +37,7 @@ use crate::Time;
 pub(crate) struct Rounds {
     /// The plan's settings for federated averaging.
     fedavg: Fedavg,
+    folding: Option<Folding>,
     seed: u64,
     client_count: u32,
     /// The number of training examples of each client, indexed by client.
@@ -70,6 +73,10 @@ struct OpenRound {
     /// The clients that may still push, grouped by their assigned worker. No set is empty.
     awaited_clients: BTreeMap<WorkerId, BTreeSet<ClientId>>,
     deadline: Option<Time>,
+    /// The first client that the running sum has not passed. The pushes of earlier clients are final.
+    first_unfolded: ClientId,
+    /// The worker that the shards were last told to wait for.
+    next_worker: Option<WorkerId>,
 }
 
 impl OpenRound {
@@ -83,6 +90,8 @@ impl OpenRound {
             complete_pushes,
             awaited_clients,
             deadline,
+            first_unfolded: ClientId(0),
+            next_worker: None,
         };
         open.recompute_awaited();
         open
@@ -123,6 +132,7 @@ impl Rounds {
     pub(crate) fn new(plan: &Plan, fedavg: &Fedavg, closed_count: u64, is_concluded: bool) -> Self {
         Self {
             fedavg: fedavg.clone(),
+            folding: Folding::of(plan),
             seed: plan.seed,
             client_count: plan.clients.count,
             client_sizes: plan.clients.sizes.clone(),
@@ -295,7 +305,7 @@ impl Rounds {
         }
         let mut has_changed = false;
         for task in open.tasks.iter_mut().filter(|t| !is_member(t.worker)) {
-            if open.dropped_clients.contains(&task.client) {
+            if open.dropped_clients.contains(&task.client) || task.client < open.first_unfolded {
                 continue;
             }
             let host = assignment.of(task.client);
@@ -406,9 +416,10 @@ impl Rounds {
     }
 
     /// Records that every shard has received this push. The push is ignored if its client has since been
-    /// assigned to another worker.
+    /// assigned to another worker, or has dropped out and been passed by the running sum.
     pub(crate) fn record_push(&mut self, entry: CohortEntry) {
         if let Some(open) = &mut self.open_round
+            && entry.client >= open.first_unfolded
             && open.worker_of(entry.client) == Some(entry.worker)
         {
             open.complete_pushes.insert(entry);
@@ -430,10 +441,10 @@ impl Rounds {
         self.open_round.as_ref().is_some_and(|open| open.complete_pushes.contains(entry))
     }
 
-    /// Discards a worker's pushes in the open round.
+    /// Discards a worker's pushes in the open round, except those in the running sum.
     pub(crate) fn void_pushes(&mut self, worker: WorkerId) {
         if let Some(open) = &mut self.open_round {
-            open.complete_pushes.retain(|entry| entry.worker != worker);
+            open.complete_pushes.retain(|entry| entry.worker != worker || entry.client < open.first_unfolded);
             open.recompute_awaited();
         }
     }
@@ -503,7 +514,7 @@ mod tests {
 
     use super::*;
 
-    fn rounds(cohort: u32, asked: u32, quorum: u32, deadline_ms: Option<u64>) -> Rounds {
+    pub(super) fn rounds(cohort: u32, asked: u32, quorum: u32, deadline_ms: Option<u64>) -> Rounds {
         let fedavg = Fedavg {
             rounds: 2,
             cohort,
@@ -517,6 +528,7 @@ mod tests {
         };
         let mut rounds = Rounds {
             fedavg,
+            folding: None,
             seed: 1,
             has_secret_samples: false,
             next_sample: None,
@@ -538,7 +550,7 @@ mod tests {
         rounds.open_next(Time(now), &ClientAssignment::dealt(6, &MEMBERS), &MEMBERS, &[])
     }
 
-    fn push(rounds: &mut Rounds, clients: &[u32]) {
+    pub(super) fn push(rounds: &mut Rounds, clients: &[u32]) {
         let entry =
             |&c: &u32| CohortEntry { client: ClientId(c), worker: WorkerId(c % 2), sequence: Sequence(0) };
         clients.iter().map(entry).for_each(|entry| rounds.record_push(entry));

@@ -23,7 +23,7 @@ impl<B: PushedGradient> Shard<B> {
         let [members, leftover] = self.take_cohort(cohort);
         let mean = match self.closes_steps_locally() {
             true => self.log_step(now, &members, out),
-            false => None,
+            false => self.finish_running_sum(&members),
         };
         self.set_last_cohort(cohort);
         self.apply_step(now, members, leftover, mean.as_deref().map(Vec::as_slice), out);

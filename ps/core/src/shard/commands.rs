@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 
 use windlass_common::ids::{ClientId, Incarnation, Version, WorkerId};
 use windlass_common::wire::{
-    ClientTask, Member, Outcome, Report, ResumePoint, SettledPushRecord, ShardCommand,
+    ClientTask, CohortEntry, Member, Outcome, Report, ResumePoint, SettledPushRecord, ShardCommand,
 };
 
-use super::{Effect, Shard};
+use super::{Effect, HeldPush, Shard};
 use crate::Time;
 use crate::rules::{ApplyRule, RejoinRule};
 use crate::store::PushedGradient;
@@ -32,6 +32,11 @@ impl<B: PushedGradient> Shard<B> {
         }
         match command {
             ShardCommand::Membership { membership, members, departed } => {
+                if !self.has_started && self.folding.is_some() {
+                    // After a failover, the round begins again, and the shards may have folded different pushes.
+                    let held = self.take_held();
+                    self.settle_void(now, &held, out);
+                }
                 let changed = self.ledger.set_members(membership, &members, &departed);
                 for Member { worker, incarnation } in changed {
                     self.forget_requests_of(worker);
@@ -118,6 +123,11 @@ impl<B: PushedGradient> Shard<B> {
                     self.release_parked(now, out);
                 }
             }
+            ShardCommand::Fold { step, pushes, next_worker } => {
+                if step == self.open_step && !self.is_finished() {
+                    self.fold(&pushes, next_worker, out);
+                }
+            }
             ShardCommand::Close { step, cohort } => {
                 // If the run ends after a number of examples, the coordinator learns of the end later than
                 // the shard. By then it may have closed a step with pushes that are late here.
@@ -140,7 +150,7 @@ impl<B: PushedGradient> Shard<B> {
             ShardCommand::Conclude => {
                 self.is_concluded = true;
                 // No further push will arrive to complete the step of the held pushes.
-                let held = std::mem::take(&mut self.held);
+                let held = self.take_held();
                 self.settle_late(now, &held, out);
                 self.after_apply(now, out);
             }
@@ -202,13 +212,15 @@ impl<B: PushedGradient> Shard<B> {
     }
 
     /// Voids the pushes that the earlier incarnation of a worker has made for the open step. The worker
-    /// computes them again.
+    /// computes them again. Those in the running sum still count.
     fn void_held(&mut self, now: Time, worker: WorkerId, out: &mut Vec<Effect>) {
-        let held = std::mem::take(&mut self.held);
-        let (void, rest): (BTreeMap<_, _>, BTreeMap<_, _>) =
-            held.into_iter().partition(|(entry, _)| entry.worker == worker);
-        self.held = rest;
-        for push in void.values() {
+        let void = self.held.extract_if(.., |entry, held| entry.worker == worker && held.gradient.is_some());
+        let void = BTreeMap::from_iter(void);
+        self.settle_void(now, &void, out);
+    }
+
+    fn settle_void(&mut self, now: Time, pushes: &BTreeMap<CohortEntry, HeldPush<B>>, out: &mut Vec<Effect>) {
+        for (&CohortEntry { worker, .. }, push) in pushes {
             if let Some(collector) = &mut self.residuals {
                 collector.table.undo_push(push.push.client, worker, push.push.sequence);
             }

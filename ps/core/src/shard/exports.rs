@@ -94,7 +94,7 @@ impl<B: PushedGradient> Shard<B> {
         self.open_step = step;
         self.tasks.clear();
         self.unannounced_tasks.clear();
-        let held = std::mem::take(&mut self.held);
+        let held = self.take_held();
         self.settle_late(now, &held, out);
         let total = state.len() as u64;
         let part = Blob::from(&state[even_part(total, self.shard_count, self.shape.shard.0)]);

@@ -23,6 +23,7 @@ mod push;
 mod replication_log;
 mod report;
 mod rows;
+mod running_sum;
 mod snapshots;
 mod stages;
 
@@ -37,7 +38,7 @@ use windlass_common::ids::{
     GroupId, Incarnation, Lineage, MembershipVersion, RunId, ShardId, Stage, Step, Version, WorkerId,
 };
 use windlass_common::kernels::reduce::Contribution;
-use windlass_common::plan::{Aggregation, ClientWeighting, Goal, Membership, Plan, PlanError};
+use windlass_common::plan::{Aggregation, ClientWeighting, Folding, Goal, Membership, Plan, PlanError};
 use windlass_common::schedule::Schedule;
 use windlass_common::wire::{ClientTask, CohortEntry, LoggedPush, Pull, Push, Reject};
 
@@ -58,6 +59,7 @@ pub use publications::{ScriptState, Upload};
 use replication_log::ReplicationLog;
 pub use replication_log::{DIGEST_INTERVAL_VERSIONS, LogPayload, ReplicationError};
 pub use report::{REPORTED_WAITS_MAX, SHARD_REPORT_INTERVAL_S};
+use running_sum::RunningSum;
 use snapshots::EvaluationSnapshots;
 pub use snapshots::{SNAPSHOT_WAITERS_MAX, SNAPSHOTS_MAX, SNAPSHOTS_MIN};
 
@@ -123,6 +125,9 @@ pub struct Shard<B> {
     counters: UpdateCounters,
     /// The pushes held for the open step, in the order in which they are reduced.
     held: BTreeMap<CohortEntry, HeldPush<B>>,
+    /// The limits of the running sum, if the run's rounds have one.
+    folding: Option<Folding>,
+    running_sum: RunningSum,
     /// The clients selected for the open round, with their workers.
     tasks: Vec<ClientTask>,
     /// Tasks not yet announced to their workers: they were assigned after the worker had begun the round.
@@ -182,7 +187,7 @@ struct HeldPush<B> {
     incarnation: Incarnation,
     /// The header of the push.
     push: Push,
-    /// The gradient, or `None` on a standby that received only the mean of the step's pushes.
+    /// The gradient, or `None` if it is in the running sum, or a standby has received only the step's mean.
     gradient: Option<B>,
 }
 
@@ -285,6 +290,8 @@ impl<B: PushedGradient> Shard<B> {
             open_step: Step(0),
             counters: UpdateCounters::default(),
             held: BTreeMap::new(),
+            folding: Folding::of(plan),
+            running_sum: RunningSum::default(),
             tasks: Vec::new(),
             unannounced_tasks: BTreeSet::new(),
             is_concluded: false,
@@ -439,6 +446,7 @@ impl<B: PushedGradient> Shard<B> {
         if now.seconds_since(self.last_keep_alive_at) >= WAITING_NOTICE_INTERVAL_S {
             self.last_keep_alive_at = now;
             self.notify_waiting_calls(out);
+            self.notify_waits_for_receipts(out);
         }
     }
 

@@ -218,8 +218,8 @@ impl<B: PushedGradient> Shard<B> {
         }
         let entry = CohortEntry { client, worker, sequence };
         let (incarnation, squared_norm) = (held.incarnation, self.squared_norm(&held));
-        out.push(Effect::Reply { session: held.session, reply: Reply::Held { sequence, step } });
         self.held.insert(entry, held);
+        self.send_or_withhold_receipt(entry, out);
         // With `HoldAll`, the members are known, so this shard closes the step without the coordinator.
         if self.apply_rule != ApplyRule::HoldAll {
             out.push(Effect::Report(Report::Arrived { entry, incarnation, step, squared_norm }));

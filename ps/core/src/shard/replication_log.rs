@@ -21,8 +21,8 @@ use windlass_common::optimizer::OptimizerState;
 use windlass_common::plan::{ClientWeighting, Plan, PlanError};
 use windlass_common::recycler::Recycler;
 use windlass_common::wire::{
-    CohortEntry, LogEntry, Outcome, PreviousSnapshot, PublicationId, Push, SettledPushRecord, ShardCommand,
-    ShardCopy, StateSize,
+    CohortEntry, LogEntry, LoggedPush, Outcome, PreviousSnapshot, PublicationId, Push, SettledPushRecord,
+    ShardCommand, ShardCopy, StateSize,
 };
 
 use super::publications::{Publications, ScriptState};
@@ -130,17 +130,16 @@ impl<B: PushedGradient> Shard<B> {
             LogPayload::with_tables(floats, self.tables.clone()),
             out,
         );
-        let held: Vec<_> = self
-            .held
-            .iter()
-            .filter_map(|(e, h)| Some((h.to_logged(e.worker), h.gradient.clone()?)))
-            .collect();
         // If a step takes one push from every worker, only their mean is logged, once all have arrived.
         if self.closes_steps_locally() {
             return;
         }
-        for (logged, gradient) in held {
-            self.append_to_log(LogEntry::Held(logged), LogPayload::Gradient(gradient), out);
+        let entries = self.held.iter().map(|(entry, held)| match held.gradient.clone() {
+            Some(gradient) => (LogEntry::Held(held.to_logged(entry.worker)), LogPayload::Gradient(gradient)),
+            None => (LogEntry::Folded(held.to_logged(entry.worker)), LogPayload::None),
+        });
+        for (log_entry, payload) in Vec::from_iter(entries) {
+            self.append_to_log(log_entry, payload, out);
         }
     }
 
@@ -368,6 +367,7 @@ impl<B: PushedGradient> Shard<B> {
         if let Some(previous) = &self.previous_snapshot {
             floats.extend(previous.parameters().cloned());
         }
+        floats.extend(self.running_sum.elements.clone());
         let script_state = &self.publications.state;
         floats.extend((!script_state.part.is_empty()).then(|| Arc::clone(script_state.part.words())));
         let previous = self.previous_snapshot.as_ref().map(|p| PreviousSnapshot {
@@ -398,6 +398,7 @@ impl<B: PushedGradient> Shard<B> {
             records: self.log.unconfirmed_records.iter().copied().collect(),
             updates,
             previous,
+            has_running_sum: self.running_sum.elements.is_some(),
             stage: self.stage,
             publication: self.publications.last,
             assignments: self.publications.assignments,
@@ -427,7 +428,8 @@ impl<B: PushedGradient> Shard<B> {
         let vectors = plan.optimizer.state_names().len();
         let has_reference = Patch::for_codec(plan.codecs.pull).is_some();
         let (parameters, has_previous) = (shape.parameter_count(), full_state.previous.is_some());
-        let expected = parameters * (1 + vectors as u64 + u64::from(has_reference) + u64::from(has_previous));
+        let optional = [has_reference, has_previous, full_state.has_running_sum].map(u64::from);
+        let expected = parameters * (1 + vectors as u64 + optional.iter().sum::<u64>());
         if expected != floats.len() as u64 || full_state.updates.len() != shape.parts.len() {
             return Err(ReplicationError::LengthMismatch { expected, found: floats.len() as u64 });
         }
@@ -456,6 +458,7 @@ impl<B: PushedGradient> Shard<B> {
                 UpdateCounters { examples: p.examples, pushes: p.pushes, updated_at: Time(p.updated_at_us) };
             ParameterStore::snapshot_from_slices(p.version, p.step, counters, slices)
         });
+        shard.running_sum.elements = full_state.has_running_sum.then(|| Arc::new(take(parameters)));
         shard.ledger =
             Ledger::from_clocks(rules::outcomes_max(plan), full_state.membership, full_state.workers);
         (shard.open_step, shard.partial_pushes) = (full_state.open_step, full_state.partial);
@@ -485,11 +488,8 @@ impl<B: PushedGradient> Shard<B> {
     ) -> Result<(), ReplicationError> {
         let mut discarded = Vec::new();
         match log_entry {
-            LogEntry::Held(logged) => {
-                let Push { client, sequence, .. } = logged.push;
-                let entry = CohortEntry { client, worker: logged.worker, sequence };
-                self.held.insert(entry, HeldPush::from_logged(logged, Some(floats)));
-            }
+            LogEntry::Held(logged) => self.restore_held(logged, Some(floats)),
+            LogEntry::Folded(logged) => self.restore_held(logged, None),
             LogEntry::Push { at_us, logged, .. } => {
                 let worker = logged.worker;
                 let held = HeldPush::from_logged(logged, Some(floats));
@@ -540,6 +540,12 @@ impl<B: PushedGradient> Shard<B> {
             LogEntry::FullCopy(_) | LogEntry::InSync => {}
         }
         Ok(())
+    }
+
+    fn restore_held(&mut self, logged: LoggedPush, gradient: Option<B>) {
+        let Push { client, sequence, .. } = logged.push;
+        let entry = CohortEntry { client, worker: logged.worker, sequence };
+        self.held.insert(entry, HeldPush::from_logged(logged, gradient));
     }
 
     /// Moves the shard into a new lineage, preserving every settled or held push.

@@ -40,12 +40,16 @@ impl<B: PushedGradient> Shard<B> {
                 self.wait_reason(worker, step, || missing.get_or_init(|| self.missing_pushes()).clone())?;
             Some((worker, step, wait))
         });
+        let blocked =
+            blocked.chain(self.waits_for_receipts().map(|(entry, step, wait)| (entry.worker, step, wait)));
         let tables = self.table_statuses(false);
         let parameter_bytes = self.store.bytes() + tables.iter().map(|table| table.bytes).sum::<u64>();
-        let gradient_bytes = self.held.len() as u64 * self.shape.parameter_count() * 4;
+        let unfolded = || self.held.values().filter(|held| held.gradient.is_some());
+        let gradients = unfolded().count() as u64 + u64::from(self.running_sum.elements.is_some());
+        let gradient_bytes = gradients * self.shape.parameter_count() * 4;
         // In f32, the gradient buffer is also the encoded push, so there is no second copy.
         let encoded_bytes = match self.is_replicated() && self.shape.codecs.push != Codec::F32 {
-            true => self.held.values().map(|held| held.push.payload_bytes).sum(),
+            true => unfolded().map(|held| held.push.payload_bytes).sum(),
             false => 0,
         };
         let snapshot_bytes = self.snapshots.len() as u64 * self.shape.parameter_count() * 4;

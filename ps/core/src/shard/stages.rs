@@ -15,7 +15,7 @@ impl<B: PushedGradient> Shard<B> {
         self.ledger.clear_done();
         if stage.is_idle() {
             // The coordinator has applied every push that all shards hold.
-            let held = std::mem::take(&mut self.held);
+            let held = self.take_held();
             self.settle_late(now, &held, out);
             self.tasks.clear();
             self.unannounced_tasks.clear();
