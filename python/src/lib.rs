@@ -296,6 +296,11 @@ impl Client {
         self.call(py, |joined| Ok(joined.client.clients().iter().map(|id| id.0).collect()))
     }
 
+    /// Whether this worker has taken over further clients, which the next pull lists.
+    fn has_new_clients(&self, py: Python<'_>) -> PyResult<bool> {
+        self.call(py, |joined| Ok(joined.client.has_new_clients()))
+    }
+
     /// The number of updates in a full round, or None in a mode without rounds.
     fn cohort(&self) -> Option<u32> {
         if let Mode::Fedavg(fedavg) = &self.plan.mode { Some(fedavg.cohort) } else { None }

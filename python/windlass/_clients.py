@@ -198,6 +198,8 @@ def train_clients(
                     run.push(delta, examples, loss, client, work=work)
                 except Diverged:
                     discard_update(run, client)
+                if run.has_new_clients():
+                    break
             step = run.pull(values)
         _check_finite(values, "the final model")
     calls.finish()

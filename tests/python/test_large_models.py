@@ -226,27 +226,26 @@ def test_every_node_checks_that_its_script_fits(workspace):
 
 
 @on_linux
-def test_the_memory_of_a_round_does_not_grow_with_its_cohort(workspace):
-    # The updates of a round have 400 MB. Worker 0 gets ahead of worker 1, which is later killed.
+@pytest.mark.parametrize("membership", ["fixed", "elastic"])
+def test_the_memory_of_a_round_does_not_grow_with_its_cohort(workspace, membership):
+    # The updates of a round have 400 MB. Worker 0 gets ahead of worker 1, which is then killed.
     script = """
     import os, signal, time, numpy as np, windlass
     def fit(parameters, config):
-        if config["round"] == 0 and windlass.rank() == 1 and not os.path.exists("killed"):
+        if windlass.rank() == 1 and not os.path.exists("killed"):
             if config["client"] < 2:
-                time.sleep(2)
-            if config["client"] > 300:
+                time.sleep(1)
+            if config["client"] > 20:
                 open("killed", "w").close()
                 os.kill(os.getpid(), signal.SIGKILL)
         return [parameters[0] + np.float32(config["client"] / 7)], 1 + config["client"] % 5, {}
-    windlass.train_clients(fit, [np.zeros(250_000, np.float32)], clients=400, rounds=2)
+    windlass.train_clients(fit, [np.zeros(250_000, np.float32)], clients=400, rounds=1)
     """
-    flags = "--run-dir run --mode fedavg --workers 2 --servers 1".split()
+    flags = f"--run-dir run --mode fedavg --workers 2 --servers 1 --membership {membership}".split()
     launcher = workspace.start("windlass", "train", *flags, "--", *workspace.write(script))
     peaks = peaks_until_exit(launcher)
-    launcher.finish()
+    assert "[absent-worker]" not in launcher.finish().stderr
     assert (workspace.path / "killed").exists() and peaks["windlass-ps"] < 150e6
-    expected, weights = np.float32(0), 1 + np.arange(400, dtype=np.float32) % 5
-    for _ in range(2):
-        updates = expected - (expected + (np.arange(400) / 7).astype(np.float32))
-        expected -= np.cumsum(weights * updates)[-1] / weights.sum()
+    weights, updates = 1 + np.arange(400, dtype=np.float32) % 5, (np.arange(400) / 7).astype(np.float32)
+    expected = np.cumsum(weights * updates)[-1] / weights.sum()
     np.testing.assert_array_equal(workspace.model()["parameter0"], np.full(250_000, expected))

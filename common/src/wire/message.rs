@@ -248,8 +248,9 @@ pub enum Body {
     // From a shard.
     /// The push has arrived, and is held until its step closes. In sync mode, the worker retains the
     /// gradient. In round-based and buffered modes, the worker may free the gradient, and recomputes it if it
-    /// has to rejoin before the push is settled.
-    Held { sequence: Sequence, step: Step },
+    /// has to rejoin before the push is settled. With `has_new_clients`, the worker should pull its list of
+    /// clients again.
+    Held { sequence: Sequence, step: Step, has_new_clients: bool },
     /// Acknowledges a push with its final outcome. The worker may free the gradient.
     Settled { sequence: Sequence, outcome: Outcome },
     /// The reply to a pull. The parameters follow as the payload.

@@ -43,7 +43,7 @@ pub(crate) fn encode(
 ) -> (Body, ReplyPayload) {
     let held_us = u64::try_from(held.as_micros()).unwrap_or(u64::MAX);
     let body = match reply {
-        Reply::Held { sequence, step } => Body::Held { sequence, step },
+        Reply::Held { sequence, step, has_new_clients } => Body::Held { sequence, step, has_new_clients },
         Reply::Settled { sequence, outcome } => Body::Settled { sequence, outcome },
         Reply::CollectResiduals { checkpoint, next, all } => Body::CollectResiduals { checkpoint, next, all },
         Reply::RestoreResidual { .. } => {

@@ -295,7 +295,7 @@ fn from_shard() -> Vec<Body> {
         Body::Rows { payload_bytes: 4 },
         Body::TableSent,
         Body::Confirmed { number: 1 },
-        Body::Held { sequence: Sequence(0), step: STEP },
+        Body::Held { sequence: Sequence(0), step: STEP, has_new_clients: false },
         Body::Settled { sequence: Sequence(0), outcome: Outcome::Void },
         Body::Parameters(values),
         Body::CollectResiduals { checkpoint: 1, next: ResumePoint::default(), all: true },

@@ -326,7 +326,7 @@ impl Driver {
             return;
         }
         let core_reply = match reply {
-            Reply::Held { sequence, .. } => CoreReply::Held { sequence },
+            Reply::Held { sequence, has_new_clients, .. } => CoreReply::Held { sequence, has_new_clients },
             Reply::Settled { sequence, outcome } => CoreReply::Settled { sequence, outcome },
             Reply::Parameters { step, snapshot, have, slices, clients, .. } => {
                 match Patch::for_codec(self.codecs.pull) {

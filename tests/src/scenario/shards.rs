@@ -440,7 +440,7 @@ impl ShardHarness {
     fn format_reply(&self, session: SessionId, reply: &Reply, recorded: &[(WorkerId, Sequence)]) -> String {
         let who = self.session_name(session);
         match reply {
-            Reply::Held { sequence, step } => format!("held {who} push={sequence} step={step}"),
+            Reply::Held { sequence, step, .. } => format!("held {who} push={sequence} step={step}"),
             Reply::Settled { sequence, outcome } => {
                 let text = render::outcome(&who, *sequence, *outcome);
                 let (worker, ..) = self.session_owners[session.0 as usize];

@@ -52,6 +52,8 @@ pub enum Reply {
     Held {
         /// The sequence number of the push.
         sequence: Sequence,
+        /// Whether the worker has been given further clients in this round, which it should train in order.
+        has_new_clients: bool,
     },
     /// An acknowledgment with the final outcome of a push.
     Settled {

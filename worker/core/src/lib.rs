@@ -129,6 +129,8 @@ pub struct Worker {
     is_done: bool,
     /// Whether the worker has the parameters for the next push's step.
     is_ready: bool,
+    /// Whether a shard has clients for this round that the last pull did not list.
+    has_new_clients: bool,
     /// Whether the last pulled parameters belong to an earlier lineage, or to a different step than the next
     /// push. A gradient computed on them is dropped.
     has_obsolete_parameters: bool,
@@ -157,6 +159,7 @@ impl Worker {
             wants_parameters: false,
             is_done: false,
             is_ready: false,
+            has_new_clients: false,
             has_obsolete_parameters: false,
             is_repeat_push: false,
             is_training_finished: false,
@@ -204,6 +207,11 @@ impl Worker {
         // includes every client that any shard lacks.
         let current = self.links.iter().filter(|l| l.step == self.next.step);
         current.map(|l| l.clients.as_slice()).max_by_key(|clients| clients.len()).unwrap_or_default()
+    }
+
+    /// Returns whether [`clients`](Self::clients) is outdated. A pull then lists all that remain in this round.
+    pub fn has_new_clients(&self) -> bool {
+        self.has_new_clients
     }
 
     /// Returns the index (0 or 1) of the buffer with the latest parameters. A gradient that starts now is
@@ -280,8 +288,9 @@ impl Worker {
                 self.wants_parameters = true;
                 self.discard_pipelined_gradient();
                 // With rounds, pulling again means that the worker has no more clients to train in the
-                // current round.
-                let is_done = self.ack_policy == AckPolicy::HeldInRound && self.is_ready;
+                // current round, unless it is asking for its new ones.
+                let is_done =
+                    self.ack_policy == AckPolicy::HeldInRound && self.is_ready && !self.has_new_clients;
                 let step = if is_done { self.next.step.next() } else { self.next.step };
                 self.pull_from_all(step, out);
             }
@@ -488,7 +497,7 @@ impl Worker {
     }
 
     fn pull_from_all(&mut self, next: Step, out: &mut Vec<Effect>) {
-        (self.is_ready, self.has_obsolete_parameters) = (false, false);
+        (self.is_ready, self.has_obsolete_parameters, self.has_new_clients) = (false, false, false);
         let step = if self.is_done { Step::RESULT } else { self.pull_step_for(next) };
         let incoming = self.incoming_buffer();
         for (shard, link) in self.links.iter_mut().enumerate() {
@@ -502,12 +511,13 @@ impl Worker {
         let (expected, incoming) = (self.in_flight.map(|p| p.sequence), self.incoming_buffer());
         let link = &mut self.links[shard];
         match reply {
-            Reply::Held { sequence } => {
+            Reply::Held { sequence, has_new_clients } => {
                 if self.ack_policy == AckPolicy::Settled || !link.awaits_ack || expected != Some(sequence) {
                     return;
                 }
                 link.awaits_ack = false;
                 link.push_result = Some(PushResult::Held);
+                self.has_new_clients |= has_new_clients;
                 self.complete_push_if_acknowledged(out);
             }
             Reply::Settled { sequence, outcome } => {

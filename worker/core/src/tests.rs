@@ -69,7 +69,7 @@ fn step_is_ready_after_all_acks_and_parameters() {
     let push = Push { sequence: Sequence(0), step: Step(0), base: Version(0), work: WORK };
     let pull = Pull { step: Step(1), cached_version: Some(Version(0)) };
     assert_eq!(sent[1], Effect::Send { shard: 1, push: Some(push), pull: Some(pull) });
-    assert!(reply(&mut worker, 0, Reply::Held { sequence: Sequence(0) }).is_empty());
+    assert!(reply(&mut worker, 0, Reply::Held { sequence: Sequence(0), has_new_clients: false }).is_empty());
     assert!(reply(&mut worker, 0, applied(0)).is_empty());
     assert!(reply(&mut worker, 0, parameters_reply(1, 1)).is_empty());
     assert!(reply(&mut worker, 1, parameters_reply(1, 1)).is_empty());
@@ -347,8 +347,12 @@ fn receipts_complete_a_push_within_a_round() {
         let sent = handle(&mut worker, Event::Push { work, pull: false });
         let push = Push { sequence: Sequence(sequence), step: Step(0), base: Version(0), work };
         assert_eq!(sent[0], Effect::Send { shard: 0, push: Some(push), pull: None });
-        assert!(reply(&mut worker, 0, Reply::Held { sequence: Sequence(sequence) }).is_empty());
-        let result = reply(&mut worker, 1, Reply::Held { sequence: Sequence(sequence) });
+        assert!(
+            reply(&mut worker, 0, Reply::Held { sequence: Sequence(sequence), has_new_clients: false })
+                .is_empty()
+        );
+        let result =
+            reply(&mut worker, 1, Reply::Held { sequence: Sequence(sequence), has_new_clients: false });
         assert_eq!(result, [Effect::PushCompleted(PushResult::Held)]);
     }
     let pull = Pull { step: Step(1), cached_version: Some(Version(0)) };
@@ -360,7 +364,7 @@ fn receipts_complete_a_push_within_a_round() {
 fn push_is_unused_after_round_closes_or_worker_rejoins() {
     let mut worker = worker_in_round([&[3], &[3]]);
     handle(&mut worker, Event::Push { work: WORK, pull: false });
-    reply(&mut worker, 0, Reply::Held { sequence: Sequence(0) });
+    reply(&mut worker, 0, Reply::Held { sequence: Sequence(0), has_new_clients: false });
     let late = Reply::Settled { sequence: Sequence(0), outcome: Outcome::Late { step: Step(1) } };
     assert_eq!(reply(&mut worker, 1, late), [Effect::PushCompleted(PushResult::Unused)]);
 
@@ -416,7 +420,7 @@ fn mid_round_checkpoint_gets_pre_round_residuals() {
         [send_residuals(0, ResidualVersion::Before(Step(0)))]
     );
     for shard in [0, 1] {
-        reply(&mut worker, shard, Reply::Held { sequence: Sequence(0) });
+        reply(&mut worker, shard, Reply::Held { sequence: Sequence(0), has_new_clients: false });
     }
     assert_eq!(
         reply(&mut worker, 1, collect_residuals(0, 0)),

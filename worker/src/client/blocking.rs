@@ -258,6 +258,11 @@ impl BlockingClient {
         &self.clients
     }
 
+    /// See [`Client::has_new_clients`].
+    pub fn has_new_clients(&self) -> bool {
+        matches!(&self.slot, ClientSlot::Foreground(inner) if inner.client.has_new_clients())
+    }
+
     /// Describes the work done on one batch, for a push. See [`Client::batch`].
     pub fn batch(&self, examples: u32, loss: f32) -> Work {
         Work { client: ClientId(self.worker.0), examples, work: examples.into(), loss }

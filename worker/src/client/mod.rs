@@ -394,6 +394,12 @@ impl Client {
         self.core.clients()
     }
 
+    /// Whether this worker has taken over clients of the current round since its last pull. Pull again before
+    /// you train the next client, or the servers have to hold all later updates until the round ends.
+    pub fn has_new_clients(&self) -> bool {
+        self.core.has_new_clients()
+    }
+
     /// Builds the `Work` for a push that covers one batch of this worker's own data.
     pub fn batch(&self, examples: u32, loss: f32) -> Work {
         Work { client: ClientId(self.worker().0), examples, work: examples.into(), loss }

@@ -124,7 +124,7 @@ impl ShardReplies {
     ) -> Result<ShardReply, ClientError> {
         let mut hold = HeldTime::default();
         let reply = match self.next().await? {
-            Body::Held { sequence, .. } => Reply::Held { sequence },
+            Body::Held { sequence, has_new_clients, .. } => Reply::Held { sequence, has_new_clients },
             Body::Settled { sequence, outcome } => Reply::Settled { sequence, outcome },
             Body::Finished { held_us, .. } => {
                 hold = HeldTime::ending_now(held_us);

@@ -134,8 +134,9 @@ impl<T: ClientTrainer> FederatedTrainer<'_, T> {
             }
             for client in participants {
                 let Some((push, work)) = self.train_or_discard(client, round)? else { continue };
-                if self.client.push(push, work).map_err(client_failure)? == PushResult::Unused {
-                    // The round has closed or must be restarted.
+                // An unused push means that the round has closed or must be restarted.
+                let result = self.client.push(push, work).map_err(client_failure)?;
+                if result == PushResult::Unused || self.client.has_new_clients() {
                     break;
                 }
             }

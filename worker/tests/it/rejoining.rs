@@ -203,7 +203,7 @@ enum EvictionSource {
 }
 
 async fn evict_worker(session: &mut WorkerSession, how: EvictionSource) {
-    session.shards[0].send(Body::Held { sequence: Sequence(0), step: Step(0) }).await;
+    session.shards[0].send(Body::Held { sequence: Sequence(0), step: Step(0), has_new_clients: false }).await;
     match how {
         EvictionSource::Coordinator => session.control.send(lease_expired()).await,
         EvictionSource::ShardThenCoordinator => {

@@ -193,7 +193,9 @@ async fn simulate_shard(scene: Arc<ScriptedRun>, mut stream: ServerStream, behav
                 stream.send_with_payload(body, payload).await;
             }
             (MockShard::Holds, Body::Push { push, .. }) => {
-                stream.send(Body::Held { sequence: push.sequence, step: push.step }).await;
+                stream
+                    .send(Body::Held { sequence: push.sequence, step: push.step, has_new_clients: false })
+                    .await;
             }
             (MockShard::Waits, asked) => loop {
                 let word = match asked {

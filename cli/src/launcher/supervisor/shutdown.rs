@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 use windlass_common::exit::Exit;
+use windlass_common::plan::{Membership, Mode};
 use windlass_common::records::Evaluation;
 use windlass_transport::Role;
 
@@ -165,11 +166,15 @@ impl Supervisor {
         if self.processes.restarts.of(exited.role) > 0
             && was_lost_at_end(self.processes.directory(), exited.role)
         {
+            // The other workers of a round take over its clients, unless it has data of its own.
+            let has_moved = matches!(self.plan.mode, Mode::Fedavg(_)) && !self.plan.has_own_clients();
             let name = name_of(exited.role);
-            self.progress.notice(&format!(
-                "warning: the run finished before {name} had restarted, so its remaining data was not \
-                 trained on [absent-worker]"
-            ));
+            if !has_moved || self.plan.cluster.membership == Membership::Fixed {
+                self.progress.notice(&format!(
+                    "warning: the run finished before {name} had restarted, so its remaining data was not \
+                     trained on [absent-worker]"
+                ));
+            }
         } else if self.plan.is_federation() && was_lost_at_end(self.processes.directory(), exited.role) {
             self.failed_site.get_or_insert(exited);
         } else {

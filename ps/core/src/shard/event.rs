@@ -204,6 +204,8 @@ pub enum Reply {
         sequence: Sequence,
         /// The step that the push is held for.
         step: Step,
+        /// Whether the round's running sum needs clients that were assigned to the worker after its last pull.
+        has_new_clients: bool,
     },
     /// An acknowledgment that a push has its final outcome.
     Settled {

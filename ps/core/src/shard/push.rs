@@ -51,7 +51,7 @@ impl<B: PushedGradient> Shard<B> {
                 if let Some(waiting) = self.held.get_mut(&entry) {
                     waiting.session = held.session;
                 }
-                out.push(reply(Reply::Held { sequence, step }));
+                out.push(reply(Reply::Held { sequence, step, has_new_clients: false }));
                 return Ok(());
             }
             Admission::New => {}
@@ -262,7 +262,10 @@ impl<B: PushedGradient> Shard<B> {
         }
         let entry = CohortEntry { client, worker, sequence };
         let (incarnation, squared_norm) = (held.incarnation, self.squared_norm(&held));
-        out.push(Effect::Reply { session: held.session, reply: Reply::Held { sequence, step } });
+        out.push(Effect::Reply {
+            session: held.session,
+            reply: Reply::Held { sequence, step, has_new_clients: false },
+        });
         self.held.insert(entry, held);
         out.push(Effect::Report(Report::Arrived { entry, incarnation, step: self.open_step, squared_norm }));
         Ok(())

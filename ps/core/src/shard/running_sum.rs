@@ -13,7 +13,7 @@ use std::sync::Arc;
 use windlass_common::ids::{Step, WorkerId};
 use windlass_common::kernels::reduce::accumulate;
 use windlass_common::plan::Folding;
-use windlass_common::wire::{CohortEntry, WaitReason};
+use windlass_common::wire::{ClientTask, CohortEntry, WaitReason};
 
 use super::{Effect, HeldPush, Reply, Shard};
 use crate::store::{PushedGradient, SharedSlice};
@@ -94,7 +94,12 @@ impl<B: PushedGradient> Shard<B> {
         if is_ahead && held.gradient.is_some() && self.has_too_many_unfolded() {
             self.running_sum.withheld_receipts.push(entry);
         } else {
-            let reply = Reply::Held { sequence: entry.sequence, step: held.push.step };
+            // A worker that trained new clients last would hold up the sum until the end of the round.
+            let is_new = |task: &ClientTask| {
+                task.worker == entry.worker && !self.has_pushed_for(task.client, task.worker)
+            };
+            let has_new_clients = self.folding.is_some() && self.unannounced_tasks.iter().any(is_new);
+            let reply = Reply::Held { sequence: entry.sequence, step: held.push.step, has_new_clients };
             out.push(Effect::Reply { session: held.session, reply });
         }
     }

@@ -87,6 +87,9 @@ impl Driver {
 
     /// Starts the next gradient, or pulls new parameters if no clients remain in this round.
     pub(super) fn compute_or_pull(&mut self, effects: &mut Vec<Effect>, requests: &mut Vec<DriverRequest>) {
+        if self.core.has_new_clients() {
+            self.remaining_clients.clear();
+        }
         if matches!(self.compute_mode, ComputeMode::Rounds { .. }) && self.remaining_clients.is_empty() {
             self.core.handle(Event::Pull, effects);
         } else {

@@ -484,7 +484,9 @@ impl<'a> Client<'a> {
             let Incoming::Reply(session, reply) = self.receive().await.0 else { continue };
             let Some(shard) = self.push_sessions.iter().position(|&link| link == session) else { continue };
             let reply = match reply {
-                Reply::Held { sequence, .. } => core::Reply::Held { sequence },
+                Reply::Held { sequence, has_new_clients, .. } => {
+                    core::Reply::Held { sequence, has_new_clients }
+                }
                 Reply::Settled { sequence, outcome } => core::Reply::Settled { sequence, outcome },
                 Reply::Parameters { step, snapshot, clients, .. } => {
                     seen.extend(snapshot.parameters().next().map(|slice| slice[0]));

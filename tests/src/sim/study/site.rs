@@ -248,7 +248,7 @@ impl World<'_> {
     fn handle_shard_reply(&mut self, index: usize, shard: usize, reply: shard::Reply) {
         let process = &mut self.sites[index].process;
         let reply = match reply {
-            shard::Reply::Held { sequence, .. } => Reply::Held { sequence },
+            shard::Reply::Held { sequence, has_new_clients, .. } => Reply::Held { sequence, has_new_clients },
             shard::Reply::Settled { sequence, outcome } => Reply::Settled { sequence, outcome },
             shard::Reply::Finished { .. } => Reply::Finished,
             shard::Reply::Parameters { step, snapshot, have, clients, .. } => {

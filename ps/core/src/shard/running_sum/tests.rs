@@ -4,7 +4,7 @@ use windlass_common::embedding::Tables;
 use windlass_common::ids::{ClientId, Incarnation, Lineage, MembershipVersion, RunId, ShardId, Version};
 use windlass_common::plan::{ClientWeighting, Clients, Fedavg, Hosting, LocalWork, Mode, Plan, Sampler};
 use windlass_common::rng::{Rng, RngPurpose};
-use windlass_common::wire::{ClientTask, Codec, Member, Push, ShardCommand};
+use windlass_common::wire::{Codec, Member, Push, ShardCommand};
 
 use super::*;
 use crate::replica::Standby;
