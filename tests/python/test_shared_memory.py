@@ -95,3 +95,19 @@ def test_any_process_can_be_killed_and_no_memory_has_a_name(workspace, seed):
     launcher.finish()
     assert model(workspace, "run") == model(workspace, "quic")
     assert not any(Path(f"/proc/{pid}").exists() for pid in [*before, restarted])
+
+
+def test_chunks_that_wait_in_shared_memory_for_a_slow_worker_give_the_mean_of_quic(workspace):
+    script = """
+    import time, numpy as np, windlass
+    run = windlass.join({"w": np.zeros(1_000_003, np.float32)}, examples=1)
+    for step in range(3):
+        time.sleep(0.2 * (step == windlass.rank()))
+        (w,) = run.arrays()
+        update = np.random.default_rng([step, windlass.rank()]).random(w.shape, np.float32)
+        run.share([w + update], 1 + windlass.rank())
+    run.finish()
+    """
+    workspace.train(script, "--workers 3 --servers 1")
+    workspace.train(script, "--workers 3 --servers 1 --no-shared-memory", run="quic")
+    assert model(workspace, "run") == model(workspace, "quic")

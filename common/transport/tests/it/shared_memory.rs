@@ -60,6 +60,23 @@ async fn an_unread_stream_blocks_no_other_and_returns_its_pages_when_dropped() {
 }
 
 #[tokio::test]
+async fn a_lent_payload_keeps_its_pages_until_it_is_dropped() {
+    let pair = connected(1).await;
+    let [(mut sender, mut receiver), _] = stream(&pair).await;
+    let (mut lent, mut header) = (Vec::new(), AlignedVec::new());
+    for byte in 0..4 {
+        sender.send(b"frame", [Bytes::from(vec![byte; WINDOW / 4])]).await.unwrap();
+        receiver.header(5, &mut header).await.unwrap();
+        lent.push(receiver.lend_payload(WINDOW / 4, 4).await.unwrap().unwrap());
+    }
+    let mut sending = pin!(sender.send(b"frame", [payload(WINDOW / 4)]));
+    assert!(timeout(Duration::from_millis(50), &mut sending).await.is_err());
+    lent.pop();
+    bounded(sending).await.unwrap();
+    assert!((0..).zip(lent).all(|(byte, bytes)| bytes == vec![byte; WINDOW / 4]));
+}
+
+#[tokio::test]
 async fn a_sender_sleeps_on_a_full_window_until_its_connection_ends() {
     let pair = connected(1).await;
     let [(mut sender, _unread), _] = stream(&pair).await;
