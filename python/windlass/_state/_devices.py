@@ -47,10 +47,15 @@ def initialized_gpus() -> dict[str, list[Any]]:
 
 def may_use_gpus() -> bool:
     """Whether PyTorch has a GPU that it could use, now or later."""
-    if (torch := sys.modules.get("torch")) is None or torch.__version__ < "2.7":
+    if (torch := sys.modules.get("torch")) is None or not _knows_accelerator():
         return True
     kind = torch.accelerator.current_accelerator()
     return kind is not None and _has_devices(kind.type)
+
+
+@functools.cache
+def _knows_accelerator() -> bool:
+    return bool(sys.modules["torch"].__version__ >= "2.7")
 
 
 @functools.cache
