@@ -39,6 +39,8 @@ pub enum FailureKind {
     Diverged,
     /// The run was stopped at its time limit.
     TimedOut,
+    /// A script broke a condition of overlap that the launcher had asked for. It can run without that.
+    CannotOverlap,
 }
 
 /// The description of the exit codes in `--help`.

@@ -750,14 +750,17 @@ impl Client {
         to_python(py, left.map_err(|error| self.watch.explain(error)))
     }
 
-    /// Fails the run for all workers, with a reason. `diverged` marks it as a failure of the training itself.
-    #[pyo3(signature = (reason, diverged=false))]
-    fn abort(&self, py: Python<'_>, reason: String, diverged: bool) -> PyResult<()> {
+    /// Fails the run for all workers, with a reason. The flags select a [`FailureKind`].
+    #[pyo3(signature = (reason, diverged=false, cannot_overlap=false))]
+    fn abort(&self, py: Python<'_>, reason: String, diverged: bool, cannot_overlap: bool) -> PyResult<()> {
+        let kind = diverged
+            .then_some(FailureKind::Diverged)
+            .or(cannot_overlap.then_some(FailureKind::CannotOverlap));
         let Some(Joined { overlapped, reduce, client, .. }) = py.detach(|| self.inner.lock().take()) else {
             return Ok(());
         };
         drop((overlapped, reduce));
-        let aborted = py.detach(|| client.abort_as(reason, diverged.then_some(FailureKind::Diverged)));
+        let aborted = py.detach(|| client.abort_as(reason, kind));
         to_python(py, aborted.map_err(|error| self.watch.explain(error)))
     }
 }

@@ -68,6 +68,7 @@ def test_overlap_does_not_change_the_model(workspace):
 def test_a_script_that_cannot_overlap_is_told_the_alternative(workspace, source, problem):
     done = workspace.train(source, f"{ONE_WORKER} --overlap", code=None)
     assert done.returncode and problem in done.stderr and "`--in-flight 2`" in done.stderr
+    assert "--resume run --overlap" not in done.stderr
 
 
 def test_two_gradients_in_flight_are_sgd_with_a_delay_of_one_step(workspace):

@@ -130,7 +130,7 @@ pub(crate) struct ClusterFlags {
     pub(crate) replicas: u32,
     /// Use QUIC instead of shared memory within a node; the result is the same
     ///
-    /// Emulated links, and comparisons on one machine, always use QUIC.
+    /// Emulated links always use QUIC, and so do the modes of a comparison on one machine.
     #[arg(long)]
     pub(crate) no_shared_memory: bool,
     /// Threads per worker for computing a gradient

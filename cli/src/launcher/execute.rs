@@ -148,7 +148,11 @@ fn resume_hint(
         return Some("run the same command again to reuse the finished runs".to_owned());
     }
     let is_joined = options.node.is_some();
-    let (run, arguments) = (shell::path(directory), options.unstored_arguments() + &config.code_arguments());
+    let mut unstored = options.unstored_arguments();
+    if failure.kind == Some(FailureKind::CannotOverlap) {
+        unstored = unstored.replacen(" --overlap", "", 1);
+    }
+    let (run, arguments) = (shell::path(directory), unstored + &config.code_arguments());
     if failure.kind == Some(FailureKind::Diverged) {
         // A script sets its own learning rate.
         let can_lower = !is_joined && config.workload.script().is_none();

@@ -309,7 +309,7 @@ fn status(summary: Option<&Summary>) -> RunStatus {
         _ if summary.completed => RunStatus::Completed,
         Some(FailureKind::Diverged) => RunStatus::Diverged { reason },
         Some(FailureKind::TimedOut) => RunStatus::TimedOut { after_s: summary.training_s.round() as u64 },
-        None => RunStatus::Failed { reason },
+        Some(FailureKind::CannotOverlap) | None => RunStatus::Failed { reason },
     }
 }
 

@@ -142,12 +142,12 @@ class Connection:
         self.abort(reason, diverged=True)
         raise RunEnded(reason)
 
-    def abort(self, reason: str, diverged: bool = False) -> None:
+    def abort(self, reason: str, diverged: bool = False, cannot_overlap: bool = False) -> None:
         """Fails the run for all workers, because this one cannot continue."""
         self.has_left, self.is_skipping = True, False
         with contextlib.suppress(WindlassError):  # The run may have ended already.
             # Between processes, a hint stays on the line of its error.
-            self.client.abort(reason.replace("\nhint: ", "; hint: "), diverged)
+            self.client.abort(reason.replace("\nhint: ", "; hint: "), diverged, cannot_overlap)
 
     def leave(self) -> None:
         """Waits until all workers are done, and leaves the run."""

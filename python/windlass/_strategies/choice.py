@@ -3,7 +3,7 @@
 from .._errors import if_script_joins, refused
 from .._runtime._launcher import Launcher
 
-USE_IN_FLIGHT = "remove `--overlap`; in async and ssp, `--in-flight 2` also hides the exchange"
+USE_IN_FLIGHT = "remove `--overlap`; a new run in async or ssp can hide the exchange with `--in-flight 2`"
 
 
 def use_updates() -> str:

@@ -74,12 +74,12 @@ class Gradients(Pushing):
         """Fails the run, because the script has broken a condition of `push_from`."""
         request = "if_script_asks" if self.has_asked_for_overlap else self.launcher.overlap_request
         if request == "if_possible":
-            # These words make the launcher repeat the run (cli/src/launcher/experiment/mod.rs).
-            error = Refused(f"the script does not allow overlap, because {problem}")
+            # The launcher repeats the run without overlap, so the user needs no hint.
+            error = Refused(problem)
         else:
             remove = "remove overlap=True, which sends each gradient as soon as backward() computes it"
             error = refused(problem, hint=USE_IN_FLIGHT if request == "required" else remove)
-        self.connection.abort(str(error))
+        self.connection.abort(str(error), cannot_overlap=request != "if_script_asks")
         raise error
 
     def push(self, gradients: Mapping[str, Flat] | Flat, examples: int, lr: float, loss: Loss | None) -> None:

@@ -14,7 +14,7 @@ use super::options::{LaunchOptions, OverlapRequest, Start};
 use super::prepare::prepare;
 use super::signals::Interrupts;
 use crate::config::RunConfig;
-use crate::error::{OrExit, Outcome};
+use crate::error::{Failure, OrExit, Outcome};
 use crate::evaluation::evaluator::EvalTiming;
 use crate::hosts::Cluster;
 use crate::run_dir;
@@ -27,9 +27,6 @@ use modules::ImportedModules;
 const RESTARTS: u32 = 2;
 /// How long each process tries to reach the coordinator.
 const CONNECT_TIMEOUT_S: u64 = 20;
-/// What a script reports if it breaks the conditions of overlap that it has not asked for
-/// (python/windlass/_strategies/gradients.py).
-const OVERLAP_FAILURE: &str = "the script does not allow overlap";
 
 /// One run of `compare` or `reproduce`.
 #[derive(Debug)]
@@ -64,13 +61,12 @@ impl Experiment {
         if self.config.settings.compression.overlap {
             return self.attempt(OverlapRequest::Required, interrupts).await;
         }
-        let result = self.attempt(OverlapRequest::IfPossible, interrupts).await?;
-        match &result.status {
-            RunStatus::Failed { reason } if let Some((_, cause)) = reason.split_once(OVERLAP_FAILURE) => {
-                remark(&format!("note: repeating the run without overlap{cause}"));
+        match self.attempt(OverlapRequest::IfPossible, interrupts).await {
+            Err(failure) if failure.kind == Some(FailureKind::CannotOverlap) => {
+                remark(&format!("note: repeating the run without overlap: {}", failure.message()));
                 self.attempt(OverlapRequest::IfScriptAsks, interrupts).await
             }
-            _ => Ok(result),
+            result => result,
         }
     }
 
@@ -103,12 +99,16 @@ impl Experiment {
         };
         let modules = ImportedModules::new()?;
         self.collect(CollectionStep::Begin(directory.clone()), interrupts).await?;
-        let status = self.launch(start, self.options(modules.file(), overlap), interrupts).await;
+        let ended = self.launch(start, self.options(modules.file(), overlap), interrupts).await;
         // The next command would otherwise take what the user has saved there in the meantime for this run's.
-        let status = status.inspect_err(|_| drop(self.collection.check()))?;
+        let failure = ended.inspect_err(|_| drop(self.collection.check()))?;
+        let status = failure.as_ref().map_or(RunStatus::Completed, |failure| self.status_after(failure));
         self.collect(CollectionStep::End(directory.clone()), interrupts).await?;
         cache::store(&directory, (key, hosts), modules.hashes()?, &status)?;
-        Ok(ExperimentResult { directory, status, is_cached: false })
+        match failure.filter(|failure| failure.kind == Some(FailureKind::CannotOverlap)) {
+            Some(failure) if overlap == OverlapRequest::IfPossible => Err(failure),
+            _ => Ok(ExperimentResult { directory, status, is_cached: false }),
+        }
     }
 
     /// Makes the finished run of another experiment with the same settings this one's. Returns its new directory.
@@ -126,26 +126,29 @@ impl Experiment {
         Ok(directory)
     }
 
+    /// Returns why the run failed, if it did.
     async fn launch(
         &self,
         start: Start,
         options: LaunchOptions,
         interrupts: &mut Interrupts,
-    ) -> Outcome<RunStatus> {
+    ) -> Outcome<Option<Failure>> {
         let run = prepare(&self.config, start, options, interrupts).await?;
-        let status = match run.execute(interrupts).await {
-            Ok(_) => RunStatus::Completed,
-            Err(failure) if failure.exit == Exit::Interrupted => return Err(failure),
-            Err(failure) => match failure.kind {
-                Some(FailureKind::TimedOut) => {
-                    RunStatus::TimedOut { after_s: self.time_limit.unwrap_or_default().as_secs() }
-                }
-                Some(FailureKind::Diverged) => RunStatus::Diverged { reason: failure.message() },
-                None => RunStatus::Failed { reason: failure.message() },
-            },
-        };
-        // A run that is already shutting down takes a signal only as a request to hurry.
-        interrupts.check().map(|()| status)
+        match run.execute(interrupts).await {
+            Err(failure) if failure.exit == Exit::Interrupted => Err(failure),
+            // A run that is already shutting down takes a signal only as a request to hurry.
+            ended => interrupts.check().map(|()| ended.err()),
+        }
+    }
+
+    fn status_after(&self, failure: &Failure) -> RunStatus {
+        match failure.kind {
+            Some(FailureKind::TimedOut) => {
+                RunStatus::TimedOut { after_s: self.time_limit.unwrap_or_default().as_secs() }
+            }
+            Some(FailureKind::Diverged) => RunStatus::Diverged { reason: failure.message() },
+            Some(FailureKind::CannotOverlap) | None => RunStatus::Failed { reason: failure.message() },
+        }
     }
 
     /// Takes this step on every host.

@@ -53,7 +53,8 @@ class Overlap:
         with self._lock:
             if index in self._ready or index in self._checksums:
                 name, _ = self._named[index]
-                return self._reject(f"{name} received a second gradient before optimizer.step()")
+                problem = f"{name} received a second gradient before optimizer.step(), as in accumulation"
+                return self._reject(problem)
             if self.is_first_step:
                 self._states[index] = gradient_state(parameter)
             before = self._ready_from
