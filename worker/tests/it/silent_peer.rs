@@ -785,6 +785,7 @@ fn each_public_call_that_waits_has_a_case() {
         "applied_rounds",
         "is_disconnected",
         "compute_ahead",
+        "has_new_clients",
     ];
     let sources = [
         find_waiting_functions("", include_str!("../../src/client/mod.rs"), "pub async fn ", &[]),
