@@ -72,7 +72,8 @@ def test_a_script_that_cannot_overlap_is_told_the_alternative(workspace, source,
 
 
 def test_two_gradients_in_flight_are_sgd_with_a_delay_of_one_step(workspace):
-    workspace.train(script(before_step=CLIP), f"{ONE_WORKER} --in-flight 2")
+    unfinished = script(before_step=CLIP).replace("windlass.torch.finish(model)", "")
+    assert "lack the last updates" in workspace.train(unfinished, f"{ONE_WORKER} --in-flight 2").stderr
     assert has_overlapped(workspace) and workspace.summary()["staleness_mean"] == 7 / 8
     assert [event["step"] for event in workspace.events("metrics")] == list(range(1, 9))
     assert_matches_one_process(workspace, script(before_step=CLIP), "delayed")
@@ -125,3 +126,4 @@ def test_compare_overlaps_where_the_script_allows_it(workspace, before_step, ove
     )
     ((run,),) = (row["runs"] for row in workspace.json("out/report.json")["modes"])
     assert (run["overlaps"], "repeating the run without overlap" in done.stderr) == (overlaps, is_repeated)
+    assert "Traceback" not in done.stderr

@@ -335,6 +335,7 @@ impl Conditions {
             is_recommender: self.is_recommender(),
             is_hashed: self.is_hashed(),
             has_interval: is_diloco,
+            in_flight: 1,
         }
     }
 

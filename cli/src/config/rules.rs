@@ -203,6 +203,8 @@ pub(super) struct Scope {
     pub(super) is_hashed: Option<bool>,
     /// Whether workers take local steps between synchronizations.
     pub(super) has_interval: bool,
+    /// The number of pushes that a worker may have in flight.
+    pub(super) in_flight: u32,
 }
 
 impl Scope {
@@ -223,6 +225,7 @@ impl Scope {
                     .then_some(false),
             },
             has_interval: config.settings.mode.sync_every.is_some(),
+            in_flight: config.settings.mode.in_flight.unwrap_or(1),
         }
     }
 
@@ -234,6 +237,7 @@ impl Scope {
             is_recommender: plan.ratings().is_some(),
             is_hashed: Some(plan.hashed().is_some()),
             has_interval: plan.training.interval.is_some(),
+            in_flight: plan.mode.in_flight(),
             ..Self::of(config)
         }
     }
@@ -256,6 +260,9 @@ impl Rule {
     pub(super) fn check(&self, scope: Scope, value: Option<&str>) -> Outcome<()> {
         let flag = self.flag;
         self.check_workload(scope)?;
+        if flag == "overlap" && self.modes.contains(&scope.mode) {
+            return check_overlap(scope);
+        }
         // Workers that take local steps overlap their own pushes, in any mode.
         let is_exempt = flag == "in-flight" && scope.has_interval || self.is_neutral(value);
         if self.modes.is_empty() || self.modes.contains(&scope.mode) || is_exempt {
@@ -299,6 +306,19 @@ impl Rule {
         let (Some(neutral), Some(value)) = (self.neutral, value) else { return false };
         value == neutral || value.parse::<f64>().is_ok_and(|number| neutral.parse() == Ok(number))
     }
+}
+
+/// Checks that a run in an asynchronous mode has an exchange to hide behind the backward pass.
+fn check_overlap(scope: Scope) -> Outcome<()> {
+    if scope.has_interval {
+        return Err(Failure::usage("`--overlap` cannot be used with `--sync-every`")
+            .with_hint("remove `--overlap`; `--in-flight 2` hides the exchange behind the local steps"));
+    }
+    if scope.in_flight > 1 {
+        return Err(Failure::usage("`--overlap` cannot be used with `--in-flight 2`")
+            .with_hint("remove `--overlap`, because `--in-flight 2` already hides the exchange"));
+    }
+    Ok(())
 }
 
 /// The error for a flag that only applies to scripts.

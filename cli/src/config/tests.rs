@@ -205,6 +205,8 @@ fn flags_that_would_have_no_effect_are_rejected() {
         ("--mode softsync --compensate 0", "no effect in softsync"),
         ("--mode diloco --buffer 2 -- script", "no effect in sync or diloco"),
         ("--mode fedasync --in-flight 2", "`--in-flight` requires `--mode async|ssp`"),
+        ("--mode async --overlap --in-flight 2 -- script", "cannot be used with `--in-flight 2`"),
+        ("--mode async --overlap --sync-every 5 -- script", "cannot be used with `--sync-every`"),
         ("--rounds 5", "`--rounds` requires `--mode fedavg`"),
         ("--mode fedbuff --fraction 0.5", "`--fraction` requires"),
         ("--mode async --local-epochs 2", "`--local-epochs` requires `--mode fedavg|fedbuff|fedasync`"),

@@ -218,7 +218,8 @@ class Strategy(abc.ABC):
 
     def finish_after_script(self) -> None:
         """Like `finish`, for a script that has ended without calling that."""
-        may_differ = self.launcher.rank == 0 and self.launcher.size > 1 and not self.averages
+        may_lag = self.launcher.size > 1 or self.launcher.syncs_in_background
+        may_differ = self.launcher.rank == 0 and may_lag and not self.averages
         before = self._model_checksums() if may_differ else None
         self.finish()
         if before is not None and before != self._model_checksums():

@@ -46,8 +46,6 @@ def choose(
         )
     share = launcher.share if requested == "auto" else requested
     if launcher.overlap_request == "required":
-        if launcher.syncs_in_background:
-            raise refused("`--overlap` has no effect with `--in-flight 2`", hint="remove one of them")
         other_share = 'the script uses share="updates"' if share == "updates" else None
         if obstacle := overlap_obstacle or gradients_obstacle or other_share:
             raise refused(f"`--overlap` is not possible: {obstacle}", hint=USE_IN_FLIGHT)

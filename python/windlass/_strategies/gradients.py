@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 from .._errors import refused
 from .._state._layout import Flat, flatten
 from .._state._replica import Loss
-from .._windlass import Refused
+from .._windlass import RunEnded, WindlassError
 from .choice import USE_IN_FLIGHT, use_updates
 from .pushing import Pushing
 
@@ -73,9 +73,10 @@ class Gradients(Pushing):
     def reject_overlap(self, problem: str) -> NoReturn:
         """Fails the run, because the script has broken a condition of `push_from`."""
         request = "if_script_asks" if self.has_asked_for_overlap else self.launcher.overlap_request
+        error: WindlassError
         if request == "if_possible":
-            # The launcher repeats the run without overlap, so the user needs no hint.
-            error = Refused(problem)
+            # The launcher repeats the run without overlap, so the user needs no hint and no traceback.
+            error = RunEnded(problem)
         else:
             remove = "remove overlap=True, which sends each gradient as soon as backward() computes it"
             error = refused(problem, hint=USE_IN_FLIGHT if request == "required" else remove)
