@@ -111,7 +111,8 @@ fn run(flags: Flags) -> Result<(), Failure> {
             let mut plan = Plan::parse(&text).with_context(name).or_exit(Exit::Input)?;
             let run_directory = flags.run_dir.unwrap_or_else(|| PathBuf::from("runs").join(&plan.name));
             if flags.resume == Some(ResumeWhen::Auto) && run_directory.join(MODEL_FILE).exists() {
-                eprintln!("{} holds a complete run, so there is nothing to do", run_directory.display());
+                let name = run_directory.display();
+                let _ = writeln!(std::io::stderr(), "{name} holds a complete run, so there is nothing to do");
                 return Ok(());
             }
             let resume = match flags.resume {

@@ -70,6 +70,8 @@ pub fn start_log(default_filter: &str) {
     tracing_subscriber::fmt()
         .with_max_level(LevelFilter::TRACE)
         .with_writer(std::io::stderr)
+        // A failed write would be reported with `eprintln!`, which panics if the reader has exited.
+        .log_internal_errors(false)
         .with_ansi(std::io::stderr().is_terminal())
         .with_target(false)
         .finish()

@@ -1,8 +1,11 @@
 //! The programs started by hand, in any order, with the fewest flags.
 
+use std::process::Command;
 use std::time::Duration;
 
-use windlass_process_tests::{Running, mnist, model, reserve_address, start, start_with, summary, text};
+use windlass_process_tests::{
+    Running, mnist, model, program, reserve_address, start, start_with, summary, text, until,
+};
 
 #[test]
 fn workers_first_then_servers_gives_the_same_bits_as_the_launcher() {
@@ -48,6 +51,35 @@ fn workers_first_then_servers_gives_the_same_bits_as_the_launcher() {
     let launched = path.join("launched");
     windlass(&format!("train --quiet {flags} --run-dir {}", text(&launched))).end(within).well();
     assert_eq!(model(&by_hand), model(&launched));
+}
+
+#[test]
+fn a_run_completes_although_nobody_reads_its_output() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path();
+    for arguments in [
+        "identities --out ids --servers 1 --workers 1",
+        "plan --model softmax --servers 1 --workers 1 --epochs 0.1 --name run --out plan.toml",
+    ] {
+        start("windlass", &arguments.split(' ').collect::<Vec<_>>(), path)
+            .end(Duration::from_secs(60))
+            .well();
+    }
+    let address = reserve_address();
+    let start_unread = |name: &str, arguments: &str| {
+        let (_, closed) = std::io::pipe().unwrap();
+        let mut command = Command::new(program(name));
+        command.args(arguments.split(' ')).current_dir(path);
+        command.stdout(closed.try_clone().unwrap()).stderr(closed).spawn().unwrap()
+    };
+    let server = format!("--identity ids/server-0.pem --listen {address} --plan plan.toml --resume=auto");
+    let worker = format!("--identity ids/worker-0.pem --coordinator {address}");
+    let running = [start_unread("windlass-ps", &server), start_unread("windlass-worker", &worker)];
+    let codes =
+        running.map(|mut process| until("the process has ended", || process.try_wait().unwrap()).code());
+    assert_eq!(codes, [Some(0); 2]);
+    assert_eq!(summary(&path.join("runs/run"))["completed"], true);
+    assert!(start_unread("windlass-ps", &server).wait().unwrap().success(), "there is nothing left to do");
 }
 
 #[test]
