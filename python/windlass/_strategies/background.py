@@ -13,6 +13,8 @@ class BackgroundPush:
     def __init__(self, client: Client, push_pull: Callable[[], int | None]) -> None:
         self._client = client
         self._result: int | BaseException | None = None
+        # Whether the push has returned or failed, so that `wait` would not block.
+        self.is_done = False
         self._thread = threading.Thread(target=self._run, args=[push_pull], name="windlass-push")
         self._thread.start()
 
@@ -21,11 +23,7 @@ class BackgroundPush:
             self._result = push_pull()
         except BaseException as error:
             self._result = error
-
-    @property
-    def is_done(self) -> bool:
-        """Whether `wait` would return at once."""
-        return not self._thread.is_alive()
+        self.is_done = True
 
     def wait(self) -> int | None:
         """Returns what `push_pull` has returned, or raises its error."""
