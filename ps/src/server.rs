@@ -187,7 +187,10 @@ fn serve_on_endpoint<'a>(
         };
         endpoint.shutdown(SHUTDOWN_TIMEOUT).await;
         match stop {
-            StopReason::Completed => Ok(()),
+            StopReason::Completed => {
+                tracing::info!("the run is complete");
+                Ok(())
+            }
             StopReason::Failed { reason, kind } => {
                 let exit = if is_interrupted.load(Ordering::Relaxed) { Exit::Interrupted } else { Exit::Run };
                 Err(Failure::new(exit, reason).with_kind(kind))

@@ -20,6 +20,7 @@ pub mod loading;
 pub mod observer;
 mod overlap;
 mod pipelined;
+mod progress;
 mod recommender;
 pub mod training;
 

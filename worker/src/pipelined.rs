@@ -14,6 +14,7 @@ use windlass_process::Failure;
 use crate::client::{BlockingClient, Gradient, Next};
 use crate::emulation::Emulation;
 use crate::models::Model;
+use crate::progress::Progress;
 use crate::training::{BatchLoader, check_loss, client_failure, microseconds};
 
 /// A gradient that has been computed but not yet pushed.
@@ -33,7 +34,7 @@ pub(crate) fn train(
     client.enable_pipelining().map_err(client_failure)?;
     // The worker computes on one buffer while new parameters are received into the other.
     let mut buffers = [client.values(), client.values()];
-    let mut report = WorkerReport::default();
+    let mut progress = Progress::default();
     let (mut waiting, mut holding) = (Duration::ZERO, Duration::ZERO);
     let incoming = client.pipeline_state().map_err(client_failure)?.incoming_buffer;
     let mut next = client.pull(&mut buffers[incoming]).map_err(client_failure)?;
@@ -61,8 +62,7 @@ pub(crate) fn train(
             }
         };
         check_loss(loss, step)?;
-        report.steps += 1;
-        report.work += u64::from(examples);
+        progress.add(examples.into(), loss);
         let work = client.batch(examples, loss);
         let incoming = std::mem::take(&mut buffers[pipeline.incoming_buffer]);
         let exchange = client.push_pull_in_background(gradient, work, incoming).map_err(client_failure)?;
@@ -78,16 +78,11 @@ pub(crate) fn train(
             thrown_away += u64::from(computed.take().is_some());
         }
     }
-    report.finished = true;
+    let mut report = progress.finish();
     report.compute_us = microseconds(emulation.computing());
     report.active_us = microseconds(started.elapsed());
     report.exchange_us = microseconds(waiting);
     report.held_us = microseconds(holding);
-    tracing::info!(
-        steps = report.steps,
-        thrown_away,
-        computing_s = emulation.computing().as_secs_f64(),
-        "finished"
-    );
+    tracing::info!(thrown_away, computing_s = emulation.computing().as_secs_f64(), "overlap");
     Ok(report)
 }

@@ -20,6 +20,7 @@ use crate::data::ExampleStream;
 use crate::data::ratings::{RatingData, Ratings};
 use crate::emulation::Emulation;
 use crate::models::MatrixFactorization as Mf;
+use crate::progress::Progress;
 use crate::training::{check_loss, client_failure, microseconds};
 
 /// Trains until the run is complete. `path` overrides the plan's data path on this node.
@@ -36,7 +37,7 @@ pub(crate) fn train(
     let [user_penalty, item_penalty] =
         [&data.train.users, &data.train.items].map(|ids| RowPenalty::new(schema.row_penalty, ids));
     let mut batches = RatingBatches::new(&plan, data.train)?;
-    let (mut bias, mut report) = (client.values(), WorkerReport::default());
+    let (mut bias, mut progress) = (client.values(), Progress::default());
     let mut next = client.pull(&mut bias).map_err(client_failure)?;
     let first = if let Next::Step(step) = next { step } else { Step(0) };
     let mut emulation = Emulation::new(&plan, client.worker(), first).reporting_to(client.timeline());
@@ -59,14 +60,12 @@ pub(crate) fn train(
         client.attach_rows(row_gradients).map_err(client_failure)?;
         let (mut dense, work) = (client.gradient(), client.batch(targets.len() as u32, loss));
         dense[0] = gradients.bias;
-        report.steps += 1;
-        report.work += targets.len() as u64;
+        progress.add(work.work, loss);
         next = client.push_pull(dense, work, &mut bias).map_err(client_failure)?;
     }
-    report.finished = true;
+    let mut report = progress.finish();
     report.compute_us = microseconds(emulation.computing());
     report.active_us = microseconds(started.elapsed());
-    tracing::info!(steps = report.steps, "finished");
     Ok(report)
 }
 

@@ -27,6 +27,7 @@ use crate::emulation::Emulation;
 use crate::federated::{self, DenseClients, LocalTraining, Validator};
 use crate::models::{self, Batch, Model};
 use crate::overlap::{OverlapState, OverlappedStep, StepGradient};
+use crate::progress::Progress;
 use crate::{hashed, pipelined, recommender};
 
 /// The startup options of a training worker. All other settings come from the plan.
@@ -233,7 +234,7 @@ fn run_steps(
     let mut batches = BatchLoader::new(&plan, client, data)?;
     let mut parameters = client.values();
     let mut overlap = OverlapState::new(&plan, parameters.len());
-    let mut report = WorkerReport::default();
+    let mut progress = Progress::default();
     let mut next = client.pull(&mut parameters).map_err(client_failure)?;
     let mut incoming = None;
     let first = if let Next::Step(step) = next { step } else { Step(0) };
@@ -252,8 +253,7 @@ fn run_steps(
         let (timer, computed) = overlapped_step.finish();
         overlap.record_compute_time(emulation.finish(timer));
         check_loss(loss, step)?;
-        report.steps += 1;
-        report.work += u64::from(examples);
+        progress.add(examples.into(), loss);
         let work = client.batch(examples, loss);
         let pushed = match computed {
             StepGradient::Streaming(pushing, gradient) => {
@@ -268,7 +268,7 @@ fn run_steps(
         };
         (next, incoming) = pushed.map_err(client_failure)?;
     }
-    report.finished = true;
+    let mut report = progress.finish();
     report.compute_us = microseconds(emulation.computing());
     report.active_us = microseconds(started.elapsed());
     // The client adds its own measurements to these times.
@@ -277,7 +277,7 @@ fn run_steps(
     report.held_us = microseconds(overlap.times().held.min(overlap.times().exchange));
     let (in_parts, given_up) = overlap.gradient_counts();
     let computing_s = emulation.computing().as_secs_f64();
-    tracing::info!(steps = report.steps, in_parts, given_up, computing_s, "finished");
+    tracing::info!(in_parts, given_up, computing_s, "overlap");
     Ok(report)
 }
 

@@ -139,6 +139,7 @@ pub(crate) fn spawn(
         aggregator: AggregatorLink::new(aggregator, aggregator_state),
         profiles: ProfileCollector::default(),
         curve: CurveAccumulator::default(),
+        last_progress: None,
         evaluation_points: EvaluationPoints::default(),
         traffic: TrafficReadings::default(),
         next_keepalive: Instant::now() + KEEPALIVE_INTERVAL,
@@ -213,6 +214,8 @@ struct CoordinatorThread {
     profiles: ProfileCollector,
     /// Accumulates loss and staleness for the next point of the training curves.
     curve: CurveAccumulator,
+    /// When the progress was last printed.
+    last_progress: Option<Instant>,
     /// The evaluation points that some shards have reached, but not yet all.
     evaluation_points: EvaluationPoints,
     traffic: TrafficReadings,

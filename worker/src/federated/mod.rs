@@ -32,6 +32,7 @@ pub(crate) use validation::Validator;
 
 use crate::client::{BlockingClient, Gradient, Next, PushResult, Work};
 use crate::emulation::Emulation;
+use crate::progress::Progress;
 use crate::training::{client_failure, divergence_failure};
 
 // Aliases for backward compatibility.
@@ -54,7 +55,7 @@ struct FederatedTrainer<'a, T> {
     /// The most recently pulled global parameters, from which each client starts.
     parameters: AlignedFloats,
     /// The counts of updates and processed examples, which are reported when the worker leaves.
-    report: WorkerReport,
+    progress: Progress,
 }
 
 /// Trains clients until the run is complete.
@@ -99,17 +100,16 @@ fn run<T>(
         work,
         emulation,
         parameters,
-        report: WorkerReport::default(),
+        progress: Progress::default(),
     };
     let first = trainer.client.pull(&mut trainer.parameters).map_err(client_failure)?;
     let started = Instant::now();
     training_loop(&mut trainer, first)?;
     let microseconds = |time: std::time::Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
     Ok(WorkerReport {
-        finished: true,
         compute_us: microseconds(trainer.emulation.computing()),
         active_us: microseconds(started.elapsed()),
-        ..trainer.report
+        ..trainer.progress.finish()
     })
 }
 
@@ -206,8 +206,7 @@ impl<T: ClientTrainer> FederatedTrainer<'_, T> {
             let symptom = format!("the update of {client} is not finite in round {round}");
             return Err(divergence_failure(&symptom, "--local-lr"));
         }
-        self.report.steps += 1;
-        self.report.work += stats.work;
+        self.progress.add(stats.work, loss);
         let examples =
             u32::try_from(self.clients.examples(client)).expect("the number of examples fits in 32 bits");
         Ok((push, Work { client, examples, work: stats.work, loss }))

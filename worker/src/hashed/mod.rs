@@ -22,6 +22,7 @@ use crate::data::hashed::{ShuffledStream, TrainingFiles};
 use crate::emulation::Emulation;
 use crate::federated;
 use crate::models::{BatchParameters, HashedModel, SparseBatch};
+use crate::progress::Progress;
 use crate::training::{check_loss, client_failure, microseconds};
 use clients::HashedClients;
 pub use evaluation::Totals;
@@ -53,7 +54,7 @@ fn run_steps(
     model: &HashedModel,
     files: Rc<TrainingFiles<'_>>,
 ) -> Result<WorkerReport, Failure> {
-    let (mut bias, mut report) = (client.values(), WorkerReport::default());
+    let (mut bias, mut progress) = (client.values(), Progress::default());
     let mut loader = BatchLoader::new(plan, model, files);
     let mut next = client.pull(&mut bias).map_err(client_failure)?;
     let first = if let Next::Step(step) = next { step } else { Step(0) };
@@ -77,14 +78,12 @@ fn run_steps(
         let (mut dense, work) =
             (client.gradient(), client.batch(size as u32, reported_loss(plan, gradients.loss)));
         dense.copy_from_slice(&gradients.bias);
-        report.steps += 1;
-        report.work += size;
+        progress.add(size, work.loss);
         next = client.push_pull(dense, work, &mut bias).map_err(client_failure)?;
     }
-    report.finished = true;
+    let mut report = progress.finish();
     report.compute_us = microseconds(emulation.computing());
     report.active_us = microseconds(started.elapsed());
-    tracing::info!(steps = report.steps, "finished");
     Ok(report)
 }
 

@@ -89,6 +89,7 @@ impl CoordinatorThread {
         let reports: Vec<_> = self.core.worker_reports().collect();
         let mut summary = self.tally.summary(&self.plan, self.run, stop, &self.core.status(), &reports);
         summary.privacy = self.privacy_spent();
+        super::telemetry::log_summary(&summary);
         self.directory.write_summary(&summary)
     }
 }

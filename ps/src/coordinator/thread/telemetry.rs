@@ -2,10 +2,12 @@
 //!
 //! Telemetry bypasses the coordinator core, so that no decision depends on whether the run is being observed.
 
-use std::time::Instant;
+use std::fmt::Display;
+use std::time::{Duration, Instant};
 
+use tracing::field::{DisplayValue, display};
 use windlass_common::ids::{ServerId, ShardId};
-use windlass_common::records::{CurvePoint, Event};
+use windlass_common::records::{CurvePoint, Event, Summary};
 use windlass_common::wire::{Body, Profile, ServerMeter};
 use windlass_ps_core::SessionId;
 use windlass_transport::Role;
@@ -14,6 +16,9 @@ use super::{ControlSession, CoordinatorThread};
 use crate::clock;
 use crate::coordinator::evaluation_points::ShardArrival;
 use crate::coordinator::profiles::LastStatus;
+
+/// The least time between two lines of progress on standard error.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 impl CoordinatorThread {
     /// Sends a keepalive to servers and workers, or a sample request if an observer has subscribed to
@@ -99,7 +104,16 @@ impl CoordinatorThread {
     }
 
     fn log_curve_point(&mut self) {
-        let point = self.curve.take_point(clock::now(), &self.plan, &self.core.status());
+        let status = self.core.status();
+        let point = self.curve.take_point(clock::now(), &self.plan, &status);
+        if self.last_progress.is_none_or(|last| last.elapsed() >= PROGRESS_INTERVAL) {
+            self.last_progress = Some(Instant::now());
+            let position = match status.rounds_target {
+                0 => format!("{} of {} examples", status.examples.0, status.examples_target.0),
+                target => format!("{} of {target} rounds", status.rounds),
+            };
+            tracing::info!(steps = status.steps, loss = decimal(status.loss, 4), "trained {position}");
+        }
         let (rate, examples_wasted) =
             (self.profiles.learning_rate().or(point.rate), self.tally.wasted_examples());
         self.log_event(Event::Progress(CurvePoint { rate, examples_wasted, ..point }));
@@ -112,4 +126,25 @@ impl CoordinatorThread {
             self.send(session, body.clone());
         }
     }
+}
+
+/// Prints the main figures of a run's summary on standard error.
+pub(super) fn log_summary(summary: &Summary) {
+    tracing::info!(
+        steps = summary.steps,
+        examples = summary.examples,
+        loss = decimal(summary.train_loss, 4),
+        seconds = decimal(Some(summary.training_s), 1),
+        examples_per_s = decimal(Some(summary.examples_per_s), 0),
+        staleness = decimal(summary.staleness_mean, 2),
+        megabytes = decimal(Some((summary.wire_bytes_up + summary.wire_bytes_down) as f64 / 1e6), 1),
+        "summary of {} in {}",
+        summary.name,
+        summary.mode
+    );
+}
+
+/// A field of a log line, which is omitted if the value is unknown.
+fn decimal(value: Option<impl Display>, digits: usize) -> Option<DisplayValue<String>> {
+    value.map(|value| display(format!("{value:.digits$}")))
 }
