@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -67,8 +68,13 @@ class Machine:
         """Starts a command in the workspace, which all machines share."""
         return self.workspace.start(*self._enter, "env", "-C", self.workspace.path, *command, env=env)
 
-    def bytes_sent(self):
-        return int(Path(f"/proc/{self.holder.pid}/net/dev").read_text().partition("eth0:")[2].split()[8])
+    def bytes_sent(self, interface="eth0"):
+        counters = Path(f"/proc/{self.holder.pid}/net/dev").read_text().partition(f"{interface}:")[2]
+        return int(counters.split()[8])
+
+    def set_shell(self, shell):
+        passwd = self.path / "passwd"
+        passwd.write_text(passwd.read_text().replace("/bin/bash", shell))
 
     def write(self, files):
         for name, text in files.items():
@@ -82,6 +88,7 @@ class Machine:
         process = self.workspace.start(*self._enter, "setpriv", "--pdeathsig=KILL", *sshd)
         process.until(lambda: "listening" in process.output)
         self._services.add(process.pid)
+        self.sshd = process
 
     def processes(self):
         """Returns the command of every process in this machine's namespace by its id, except for sshd."""
@@ -102,7 +109,7 @@ class Machine:
 
     def keys(self):
         files = (file for top in (self.home, self.path / "tmp") for file in top.rglob("*") if file.is_file())
-        return [file for file in files if b"BEGIN PRIVATE KEY" in file.read_bytes()]
+        return [file for file in files if re.search(rb"BEGIN PRIVATE KEY-+\s+MI", file.read_bytes())]
 
     def drop_udp(self, ports="1-65535"):
         """Acts as a firewall does for the ports that have not been opened."""

@@ -9,46 +9,17 @@ import signal
 
 import numpy as np
 import pytest
-from machines import HAS_TOOLS, SETUP, VMS, Network
+from hosted_script import MARKS, MODEL, PYTHON, SCRIPT, model, network_with_script, start_slowly
+from machines import VMS
 from safetensors.numpy import load_file
 from workspace import until
 
-pytestmark = [pytest.mark.ci, pytest.mark.skipif(not HAS_TOOLS, reason="needs root, sshd and nftables")]
-
-MODEL = "--model softmax --epochs 0.2"
-# Each step adds the mean of the ranks. The script takes its time while its host has a file named "slow".
-SCRIPT = """
-import json, os, socket, sys, time, numpy as np, windlass
-run = windlass.join({"w": np.full(30_000, 7, np.float32)}, evaluate=lambda _: 0.5)
-for step in windlass.steps(200):
-    run.share([run.arrays()[0] + windlass.rank()], examples=1)
-    if step == 5:
-        print("training")
-    time.sleep(0.5 * (step > 5 and os.path.exists("/run/home/slow")))
-run.finish()
-facts = [socket.gethostname(), sys.argv[1:], os.environ.get("TOKEN"), os.environ.get("CUDA_VISIBLE_DEVICES")]
-print(json.dumps(facts))
-open("result.txt", "w").write(f"rank {windlass.rank()}")
-"""
-PYTHON = "-- python train.py"
+pytestmark = MARKS
 
 
 @pytest.fixture
 def network(workspace):
-    network = Network(workspace)
-    network.laptop.write({"train.py": SCRIPT})
-    return network
-
-
-def model(run):
-    return (run / "model.safetensors").read_bytes()
-
-
-def start_slowly(network, command):
-    network.vms[0].write({"slow": ""})
-    process = network.start(command)
-    process.until(lambda: "training\n" in process.output)
-    return process
+    return network_with_script(workspace)
 
 
 def test_sync_gives_the_model_of_a_local_run_despite_a_banner_and_a_useless_interface(network):
@@ -123,16 +94,13 @@ def test_mistakes_are_named_before_anything_trains(network):
     def error(code, command=f"train {MODEL}", **options):
         return network.start(command, **options).finish(code).stderr
 
-    assert "could not find windlass with the PATH /nowhere" in error(6, setup="PATH=/nowhere")
+    assert re.search(r"(?s)`--remote-setup` has failed on vm\d.*nowhere", error(6, setup="source /nowhere"))
     assert re.search(r"vm\d: could not find python9 with the PATH /", error(6, "train -- python9 train.py"))
     assert "is not a host" in error(2, hosts="--hosts=-oProxyCommand=true")
     assert "4 workers, but the hosts have 3 slots" in error(
         2, f"compare {MODEL} --modes sync --vary workers=1,4"
     )
     assert "could not enter /run/home/missing" in error(6, f"train {MODEL} --remote-dir missing")
-    network.vms[1].write({"old/windlass": "#!/bin/sh\necho 'windlass agent 0.0.9'"})
-    (network.vms[1].home / "old/windlass").chmod(0o755)
-    assert "vm1 has windlass 0.0.9" in error(3, setup=f"{SETUP}; PATH=~/old:$PATH")
     (network.vms[2].home / ".ssh/authorized_keys").unlink()
     assert re.search("(?s)could not log in to vm2.*Permission denied", error(4))
     (network.home / ".ssh/known_hosts").unlink()
@@ -140,12 +108,19 @@ def test_mistakes_are_named_before_anything_trains(network):
     network.assert_nothing_is_left()
     os.truncate(network.home / "train.py", 200_000_000)
     assert "train.py: 200" in error(2) and not (network.home / "runs").exists()
+    assert "Host key verification failed" in error(4, f"train {MODEL} --copy-limit 201")
 
 
 def test_blocked_udp_is_named_with_the_ports_to_open(network):
     network.vms[1].drop_udp("7000-8000")
     errors = network.start(f"train {PYTHON}").finish(4).stderr
     assert "vm0 and vm2 cannot reach vm1 on UDP port 7171" in errors and "7171 to 7190" in errors
+    network.assert_nothing_is_left()
+
+
+def test_a_blocked_port_of_the_first_agent_is_named(network):
+    network.vms[0].drop_udp("7190")
+    assert "cannot reach vm0 on UDP port 7190" in network.start(f"train {MODEL}").finish(4).stderr
     network.assert_nothing_is_left()
 
 
@@ -174,6 +149,7 @@ def test_a_stopped_command_leaves_only_a_checkpoint_and_spares_another_launch(ne
     (network.vms[0].home / "slow").unlink()
     other.finish()
     network.assert_nothing_is_left()
+    network.laptop.administer("hostname another-name")
     if number == signal.SIGINT:
         resumed = network.laptop.start(*shlex.split(process.output.partition("resume with: ")[2]))
     else:
@@ -234,6 +210,43 @@ def test_the_runs_of_a_comparison_leave_no_files_for_each_other_on_any_host(netw
     network.start(f"compare {flags} {PYTHON} {{run}}").finish()
     for machine, rank in zip([network.laptop, *network.vms], [0, 0, 1, 2], strict=True):
         assert [file.read_text() for file in machine.home.rglob("output/result.txt")] == [f"rank {rank}"] * 2
+
+
+def test_outputs_come_back_from_every_host_and_do_not_block_the_next_command(network):
+    writes = """
+os.makedirs("data", exist_ok=True)
+os.path.exists("data/set") or open("data/set", "wb").truncate(2_000_000)
+open(f"part-{windlass.rank()}", "w").write(os.environ["TOKEN"])
+"""
+    network.laptop.write({"train.py": SCRIPT + writes, ".gitignore": "raw_data", "raw_data/x": ""})
+    for token in "first", "second":
+        errors = network.start(f"train --copy-limit 1 --env TOKEN={token} {PYTHON}").finish().stderr
+        assert [file.read_text() for file in network.home.glob("part-*")] == [token] * 3
+        assert "warning" not in errors and "the directory raw_data is ignored" in errors
+    assert [file.name for file in network.home.glob("data/*")] == ["set"]
+    versions = sorted(network.home.glob("result.txt*"))
+    assert [file.read_text() for file in versions] == ["rank 0", "rank 1", "rank 2"]
+    assert f"vm2 has written another version of result.txt, which is saved as {versions[2].name}" in errors
+
+
+def test_a_checkpoint_of_the_script_reaches_the_other_hosts_before_they_start_again(network):
+    checkpoints = """
+from pathlib import Path
+print("found", {file.name: file.read_text() for file in sorted(Path().glob("*.pt"))})
+for name in ["own.pt", "shared.pt"][: 1 + (windlass.rank() == 0)]:
+    Path(name).write_text(f"rank {windlass.rank()} {os.environ['TOKEN']}")
+run = """
+    network.laptop.write({"train.py": SCRIPT.replace("run = ", checkpoints), ".gitignore": "*.pt*"})
+    process = start_slowly(network, f"train --name a --env TOKEN=a {PYTHON}")
+    network.vms[2].crash("train.py")
+    process.until(lambda: "worker 2 on vm2 was killed" in process.output)
+    (network.vms[0].home / "slow").unlink()
+    process.finish()
+    for name in "bc":
+        network.start(f"train --name {name} --env TOKEN={name} {PYTHON}").finish()
+    for run, earlier in "aa", "ba", "cb":
+        found = {"own.pt": f"rank 2 {earlier}", "shared.pt": f"rank 0 {earlier}"}
+        assert f"found {found}" in (network.home / f"runs/{run}/logs/worker-2.log").read_text()
 
 
 def test_a_comparison_uses_shared_memory_unless_it_is_turned_off(network):

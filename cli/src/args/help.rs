@@ -5,6 +5,7 @@ use clap::error::{ContextKind, ContextValue};
 use clap::{Arg, Command};
 use windlass_common::exit;
 
+use super::hosts::HostFlags;
 use super::study::{SERVE_CHANGEABLE, SERVE_FIXED, is_listed};
 
 /// The flags that `-h` shows for a command with the training flags. `--help` shows all of them.
@@ -173,7 +174,7 @@ fn adapt(command: &str, flag: Arg) -> Arg {
         ("join", "rejoin_timeout") => flag.default_value("5min"),
         ("join", "workers") => described(flag, "Number of ranks [default: from srun or mpirun]"),
         ("join", "servers") => described(flag, "Number of ranks that also host a server [default: one per node]"),
-        ("join" | "flower", "hosts" | "hostfile" | "remote_setup" | "remote_dir" | "env") => flag.hide(true),
+        ("join" | "flower", id) if HostFlags::NAMES.contains(&&*id.replace('_', "-")) => flag.hide(true),
         ("join", "resume" | "run_dir" | "name") => flag.hide(true),
         ("serve", "mode") => described(flag.default_value("fedavg"), "fedavg or fedbuff [default: fedavg]"),
         ("serve", "rounds") => described(flag, "Number of rounds, or of server steps in fedbuff; raise it to extend a study"),

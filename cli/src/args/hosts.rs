@@ -28,11 +28,43 @@ pub(crate) struct HostFlags {
     /// Set a variable on the hosts, by default to its value here; can be repeated
     #[arg(long, value_name = "NAME[=VALUE]", requires = "some_hosts")]
     pub(crate) env: Vec<String>,
+    /// Wheel of this build for hosts with another platform; can be repeated
+    ///
+    /// A host that lacks this build gets it once. By default, that is this installation.
+    #[arg(long, value_name = "FILE", requires = "some_hosts")]
+    pub(crate) remote_wheel: Vec<PathBuf>,
+    /// The most megabytes of the working directory to copy to the hosts
+    #[arg(
+        long,
+        value_name = "MB",
+        default_value_t = 100,
+        requires = "some_hosts",
+        conflicts_with = "remote_dir"
+    )]
+    pub(crate) copy_limit: u64,
+    /// Keep the job running if this command ends or goes offline
+    ///
+    /// The same command then attaches again, shows the output and fetches the results.
+    #[arg(long, requires = "some_hosts")]
+    pub(crate) detach: bool,
+    /// Stop the job that this command has started with --detach, and fetch its results
+    #[arg(long, requires = "some_hosts")]
+    pub(crate) stop: bool,
 }
 
 impl HostFlags {
     /// The names of all these flags.
-    pub(crate) const NAMES: [&str; 5] = ["hosts", "hostfile", "remote-setup", "remote-dir", "env"];
+    pub(crate) const NAMES: [&str; 9] = [
+        "hosts",
+        "hostfile",
+        "remote-setup",
+        "remote-dir",
+        "env",
+        "remote-wheel",
+        "copy-limit",
+        "detach",
+        "stop",
+    ];
 
     pub(crate) fn are_given(&self) -> bool {
         !self.hosts.is_empty() || self.hostfile.is_some()

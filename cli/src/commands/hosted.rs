@@ -45,9 +45,12 @@ pub(super) fn reject(flags: &HostFlags, command: &str) -> Outcome<()> {
 /// The flags that name the hosts, each with a leading space.
 fn arguments(given: &Given) -> String {
     let words = HostFlags::NAMES.into_iter().filter(|flag| given.has(flag)).flat_map(|flag| {
-        let values =
-            if flag == "hosts" { vec![given.values(flag).join(",")] } else { given.values(flag).to_vec() };
-        values.into_iter().map(move |value| format!(" --{flag} {}", shell::word(&value)))
+        let with_value = |value: &String| format!(" --{flag} {}", shell::word(value));
+        match flag {
+            "detach" => vec![format!(" --{flag}")],
+            "hosts" => vec![with_value(&given.values(flag).join(","))],
+            _ => given.values(flag).iter().map(with_value).collect(),
+        }
     });
     words.collect()
 }

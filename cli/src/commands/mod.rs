@@ -36,7 +36,6 @@ use crate::launcher::script::worker_processes;
 pub(crate) fn run(command: Command, given: Given, started: SystemTime) -> Outcome<()> {
     match command {
         Command::Train(flags) => {
-            train::check_directory_is_free(&flags)?;
             let train = async |cluster| {
                 train::run(RunConfig::new(&flags.source, given.clone())?, &flags, cluster, started).await
             };

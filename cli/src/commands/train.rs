@@ -21,7 +21,7 @@ use crate::hosts::Cluster;
 use crate::launcher::signals::Interrupts;
 use crate::launcher::{self, LaunchOptions, Start, limit};
 use crate::reporting::RunRecord;
-use crate::run_dir::{BEST_FILE, MODEL_FILE, PLAN_FILE, RunLocation, model_file};
+use crate::run_dir::{BEST_FILE, MODEL_FILE, PLAN_FILE, model_file};
 use crate::ui::format::{pluralize, time};
 use crate::ui::summary::{format_summary, overrun_warning};
 use crate::ui::warning_names::with_name;
@@ -46,14 +46,6 @@ pub(super) async fn run(
     let config = config.with_init_from(flags.init_from.clone());
     let options = LaunchOptions { cluster, ..LaunchOptions::from_flags(flags, started) };
     launch(&config, start, options, flags.dashboard, &mut Interrupts::listen()?).await
-}
-
-/// The first host cannot see that a run on this machine has the directory to which its results would be copied.
-pub(super) fn check_directory_is_free(flags: &TrainFlags) -> Outcome<()> {
-    if !flags.remote.are_given() || flags.resume.is_some() || Cluster::is_leader() {
-        return Ok(());
-    }
-    RunLocation::new(flags.source.name.as_deref(), flags.run_dir.as_deref(), "")?.check_is_free()
 }
 
 /// Prepares and executes a run, and prints its summary.

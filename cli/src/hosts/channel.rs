@@ -1,17 +1,21 @@
 //! Sends messages over a byte stream. A frame is the lengths of its two parts, a message as JSON, and a payload.
 
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep_until, timeout};
 
 use super::message::Message;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
-/// A peer that sends nothing for this long is lost.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
+/// A peer that sends nothing for this long is lost. After an outage of a minute, a controller has the rest to attach again.
+pub(super) const SILENCE_MAX: Duration = Duration::from_secs(80);
+/// The number of frames that may wait for their reader, so that a slow disk does not fill the memory.
+const QUEUED_FRAMES_MAX: usize = 256;
 /// The largest part of a frame, which is enough for a list of a million files.
 const PART_BYTES_MAX: u32 = 256 << 20;
 /// The largest payload. It is small, so that other messages do not wait long behind a file.
@@ -20,7 +24,7 @@ pub(super) const CHUNK_BYTES: usize = 64 << 10;
 /// A message with its payload.
 pub(super) type Frame = (Message, Vec<u8>);
 /// Ends when the peer has closed the stream or is lost.
-pub(super) type Receiver = mpsc::UnboundedReceiver<Frame>;
+pub(super) type Receiver = mpsc::Receiver<Frame>;
 
 enum Outgoing {
     Frame(Frame),
@@ -30,7 +34,10 @@ enum Outgoing {
 
 /// The sending end. Messages for a lost peer are dropped, since the receiver reports the loss.
 #[derive(Clone, Debug)]
-pub(super) struct Sender(mpsc::UnboundedSender<Outgoing>);
+pub(super) struct Sender {
+    queue: mpsc::UnboundedSender<Outgoing>,
+    last_heard: Arc<Mutex<Instant>>,
+}
 
 impl Sender {
     pub(super) fn send(&self, message: Message) {
@@ -38,38 +45,58 @@ impl Sender {
     }
 
     pub(super) fn send_with(&self, message: Message, payload: Vec<u8>) {
-        let _ = self.0.send(Outgoing::Frame((message, payload)));
+        let _ = self.queue.send(Outgoing::Frame((message, payload)));
     }
 
     /// Waits until everything has been written, and returns false if the peer is lost. The queue has no bound, so
     /// senders of files and of output call this after each chunk.
     pub(super) async fn flush(&self) -> bool {
         let (flushed, wait) = oneshot::channel();
-        self.0.send(Outgoing::Flushed(flushed)).is_ok() && wait.await.is_ok()
+        self.queue.send(Outgoing::Flushed(flushed)).is_ok() && wait.await.is_ok()
     }
 
     pub(super) fn close(&self) {
-        let _ = self.0.send(Outgoing::Close);
+        let _ = self.queue.send(Outgoing::Close);
+    }
+
+    /// When the peer's latest frame arrived.
+    pub(super) fn last_heard(&self) -> Instant {
+        *self.last_heard.lock()
+    }
+
+    /// Waits until the peer has sent nothing for this long.
+    pub(super) async fn silence(&self, duration: Duration) {
+        while self.last_heard().elapsed() < duration {
+            sleep_until(self.last_heard() + duration).await;
+        }
     }
 }
 
-/// Starts the tasks of a channel.
+pub(super) fn queue() -> (mpsc::Sender<Frame>, Receiver) {
+    mpsc::channel(QUEUED_FRAMES_MAX)
+}
+
+/// Starts the tasks of a channel. Its two directions end separately, unless the peer falls silent.
 pub(super) fn open(
     reader: impl AsyncRead + Unpin + Send + 'static,
     writer: impl AsyncWrite + Unpin + Send + 'static,
 ) -> (Sender, Receiver) {
-    let ((sender, outgoing), (incoming, receiver)) = (mpsc::unbounded_channel(), mpsc::unbounded_channel());
-    let writing = tokio::spawn(write_frames(writer, outgoing));
+    let ((incoming, receiver), (queue, outgoing)) = (queue(), mpsc::unbounded_channel());
+    let sender = Sender { queue, last_heard: Arc::new(Mutex::new(Instant::now())) };
+    let (writing, last_heard) =
+        (tokio::spawn(write_frames(writer, outgoing)), Arc::clone(&sender.last_heard));
     tokio::spawn(async move {
         let mut reader = BufReader::new(reader);
-        while let Ok(Ok(frame)) = timeout(SILENCE_MAX, read_frame(&mut reader)).await {
+        while let Ok(read) = timeout(SILENCE_MAX, read_frame(&mut reader)).await {
+            let Ok(frame) = read else { return };
             if !matches!(frame.0, Message::Heartbeat) {
-                let _ = incoming.send(frame);
+                let _ = incoming.send(frame).await;
             }
+            *last_heard.lock() = Instant::now();
         }
         writing.abort();
     });
-    (Sender(sender), receiver)
+    (sender, receiver)
 }
 
 async fn write_frames(
@@ -79,10 +106,8 @@ async fn write_frames(
     loop {
         let heartbeat = Some(Outgoing::Frame((Message::Heartbeat, Vec::new())));
         match timeout(HEARTBEAT_INTERVAL, queue.recv()).await.unwrap_or(heartbeat) {
-            Some(Outgoing::Frame((message, payload))) => {
-                let header = serde_json::to_vec(&message)?;
-                let lengths = [header.len(), payload.len()].map(|length| (length as u32).to_be_bytes());
-                writer.write_all(&[lengths.as_flattened(), &header, &payload].concat()).await?;
+            Some(Outgoing::Frame(frame)) => {
+                writer.write_all(&encode(&frame)?).await?;
                 writer.flush().await?;
             }
             Some(Outgoing::Flushed(flushed)) => _ = flushed.send(()),
@@ -91,7 +116,13 @@ async fn write_frames(
     }
 }
 
-async fn read_frame(reader: &mut (impl AsyncRead + Unpin)) -> io::Result<Frame> {
+pub(super) fn encode((message, payload): &Frame) -> io::Result<Vec<u8>> {
+    let header = serde_json::to_vec(message)?;
+    let lengths = [header.len(), payload.len()].map(|length| (length as u32).to_be_bytes());
+    Ok([lengths.as_flattened(), &header, payload].concat())
+}
+
+pub(super) async fn read_frame(reader: &mut (impl AsyncRead + Unpin)) -> io::Result<Frame> {
     let lengths = [reader.read_u32().await?, reader.read_u32().await?];
     if lengths.iter().any(|&length| length > PART_BYTES_MAX) {
         return Err(io::ErrorKind::InvalidData.into());
@@ -124,7 +155,7 @@ pub(super) async fn write_some(stream: &mut Option<impl AsyncWrite + Unpin>, byt
 #[cfg(test)]
 mod tests {
     use tokio::io::{duplex, split};
-    use tokio::time::{Instant, sleep};
+    use tokio::time::sleep;
 
     use super::*;
 

@@ -19,7 +19,7 @@ use windlass_transport::{Identity, Role};
 use super::channel::{self, Receiver, Sender, read_some, write_some};
 use super::files::relative;
 use super::hardware::Hardware;
-use super::message::{AGENT_VARIABLE, Command, Control, Event, FIRST_PORT, Host, Message, PORTS, ProcessId};
+use super::message::{AGENT_VARIABLE, Command, Control, Event, Host, Message, PORTS, ProcessId};
 use crate::error::{Failure, OrExit, Outcome};
 use crate::run_dir::script_files::{Collection, CollectionStep};
 use crate::ui::format::pluralize;
@@ -31,7 +31,7 @@ pub(crate) struct Cluster {
     environment: String,
     /// The flags that name the hosts, for commands that the user is told to run.
     pub(crate) arguments: String,
-    controller: Sender,
+    agent: Sender,
     routes: Mutex<Routes>,
     run_ended: Notify,
 }
@@ -53,17 +53,17 @@ impl Cluster {
         std::env::var(AGENT_VARIABLE).is_ok_and(|agent| agent == parent_id().to_string())
     }
 
-    /// Receives the hosts from the controller. If that is lost later, this process gets SIGTERM.
+    /// Receives the hosts from the first agent. If that is lost later, this process gets SIGTERM.
     pub(crate) async fn connect(arguments: String) -> Outcome<Arc<Self>> {
         let stream =
             std::io::stdin().as_fd().try_clone_to_owned().and_then(|fd| UnixStream::from_std(fd.into()));
         let (reader, writer) = stream.or_exit(Exit::System)?.into_split();
-        let (controller, mut messages) = channel::open(reader, writer);
+        let (agent, mut messages) = channel::open(reader, writer);
         let Some((Message::Hosts { hosts, environment }, _)) = messages.recv().await else {
             return Err(Failure::new(Exit::Network, "lost the connection to the command"));
         };
         let (routes, run_ended) = Default::default();
-        let cluster = Arc::new(Self { hosts, environment, arguments, controller, routes, run_ended });
+        let cluster = Arc::new(Self { hosts, environment, arguments, agent, routes, run_ended });
         tokio::spawn(Arc::clone(&cluster).route(messages));
         Ok(cluster)
     }
@@ -123,22 +123,17 @@ impl Cluster {
             return Err(Failure::usage(problem)
                 .with_hint("add hosts, or give one more slots, as in `--hosts vm0:2,vm1`"));
         }
-        if (servers as usize).div_ceil(self.hosts.len()) > PORTS.into() {
-            return Err(Failure::usage(format!("a host can have at most {PORTS} servers")));
+        // The first agent has one of the ports, if there are other hosts.
+        let servers_max = usize::from(PORTS) - usize::from(self.hosts.len() > 1);
+        if (servers as usize).div_ceil(self.hosts.len()) > servers_max {
+            return Err(Failure::usage(format!("a host can have at most {servers_max} servers")));
         }
         (0..servers).try_for_each(|server| self.address_of(ServerId(server)).map(drop))
     }
 
     /// The address at which the other hosts reach a server, without its port.
     pub(crate) fn address_of(&self, server: ServerId) -> Outcome<&str> {
-        let host = &self.hosts[self.host_of(Role::Server(server))];
-        host.address.as_deref().map_err(|problem| {
-            Failure::new(Exit::Network, problem).with_hint(format!(
-                "open the UDP ports {FIRST_PORT} to {} of {} to the other hosts, or give its `address=` in a `--hostfile`",
-                FIRST_PORT + PORTS - 1,
-                host.name
-            ))
-        })
+        self.hosts[self.host_of(Role::Server(server))].reachable_address()
     }
 
     /// Workers fill the slots in order, and servers are assigned round-robin.
@@ -171,20 +166,20 @@ impl Cluster {
 
     /// Has a directory copied back with the next results.
     pub(crate) fn produces(&self, directory: &Path) {
-        self.controller.send(Message::ToHost(0, Box::new(Message::Produces(directory.to_owned()))));
+        self.agent.send(Message::Produces(directory.to_owned()));
     }
 
     /// Has the other hosts take this step. They have done so after the next [`Self::end_run`].
     pub(crate) fn collect(&self, collection: &Collection, step: &CollectionStep) {
         for host in 1..self.hosts.len() {
-            self.controller
+            self.agent
                 .send(Message::ToHost(host, Box::new(Message::Collect(collection.clone(), step.clone()))));
         }
     }
 
     /// Waits until the results are copied and every host has answered. If one is lost, a signal arrives instead.
     pub(crate) async fn end_run(&self) {
-        self.controller.send(Message::EndRun);
+        self.agent.send(Message::EndRun);
         self.run_ended.notified().await;
     }
 }
@@ -202,7 +197,7 @@ impl RemoteHost {
     }
 
     fn send(&self, message: Message, payload: Vec<u8>) {
-        self.cluster.controller.send_with(Message::ToHost(self.index, Box::new(message)), payload);
+        self.cluster.agent.send_with(Message::ToHost(self.index, Box::new(message)), payload);
     }
 
     pub(crate) fn name(&self) -> &str {
@@ -232,14 +227,14 @@ impl RemoteHost {
     /// the hosts may share.
     pub(crate) fn create_state_directory(&self, run: &Path, is_new: bool) -> PathBuf {
         let path = self.translate(run).join("hosts").join(self.name());
-        self.send(Message::Directory { path: path.clone(), is_new }, Vec::new());
+        self.send(Message::Directory { path: path.clone(), is_new, is_private: true }, Vec::new());
         path
     }
 
     /// Creates the directory that corresponds to one of the leader, and returns its path.
     pub(crate) fn create_directory(&self, path: &Path) -> PathBuf {
         let path = self.translate(path);
-        self.send(Message::Directory { path: path.clone(), is_new: false }, Vec::new());
+        self.send(Message::Directory { path: path.clone(), is_new: false, is_private: false }, Vec::new());
         path
     }
 

@@ -6,6 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Component, Path, PathBuf};
 
 use tempfile::NamedTempFile;
+use windlass_checkpoint::file_digest;
 use windlass_common::exit::Exit;
 
 use super::channel::{CHUNK_BYTES, Sender};
@@ -29,25 +30,56 @@ impl FileEntry {
     pub(super) fn is_here(&self) -> bool {
         Self::at(&self.path).as_ref() == Some(self)
     }
+
+    /// Whether this machine's file at the same path has the same contents, which have this digest.
+    pub(super) fn has_contents(&self, digest: &str) -> bool {
+        Self::at(&self.path)
+            .is_some_and(|own| (own.bytes, own.is_executable) == (self.bytes, self.is_executable))
+            && file_digest(&self.path).is_ok_and(|own| own == digest)
+    }
 }
 
 /// Sends those of the files that still exist.
 pub(super) async fn send(paths: &[PathBuf], sender: &Sender) -> Outcome<()> {
     for entry in paths.iter().filter_map(|path| FileEntry::at(path)) {
-        let unreadable = format!("could not read {}", entry.path.display());
-        let mut file = File::open(&entry.path).or_fail(Exit::Input, &unreadable)?;
-        sender.send(Message::File(entry));
-        loop {
-            let mut chunk = vec![0; CHUNK_BYTES];
-            let count = file.read(&mut chunk).or_fail(Exit::Input, &unreadable)?;
-            chunk.truncate(count);
-            sender.send_with(Message::Chunk, chunk);
-            if count == 0 || !sender.flush().await {
-                break;
-            }
-        }
+        send_as(&entry.path.clone(), entry, sender).await?;
     }
     Ok(())
+}
+
+/// Sends the contents of `source` as this entry.
+pub(super) async fn send_as(source: &Path, entry: FileEntry, sender: &Sender) -> Outcome<()> {
+    let unreadable = format!("could not read {}", source.display());
+    let mut file = File::open(source).or_fail(Exit::Input, &unreadable)?;
+    sender.send(Message::File(entry));
+    loop {
+        let mut chunk = vec![0; CHUNK_BYTES];
+        let count = file.read(&mut chunk).or_fail(Exit::Input, &unreadable)?;
+        chunk.truncate(count);
+        sender.send_with(Message::Chunk, chunk);
+        if count == 0 || !sender.flush().await {
+            return Ok(());
+        }
+    }
+}
+
+/// Reads a file with one entry per line. A missing one is empty.
+pub(super) fn read_list(list: &Path) -> Vec<FileEntry> {
+    fs::read_to_string(list)
+        .unwrap_or_default()
+        .lines()
+        .filter_map(|line| serde_json::from_str(line).ok())
+        .collect()
+}
+
+pub(super) fn add_to_list(list: &Path, entry: &FileEntry) -> io::Result<()> {
+    let line = serde_json::to_string(entry)? + "\n";
+    File::options().create(true).append(true).open(list)?.write_all(line.as_bytes())
+}
+
+/// Removes a file if possible, and the directories that this empties. Python would import one of those as a package.
+pub(super) fn remove_with_empty_parents(path: &Path) {
+    let _ = fs::remove_file(path).and_then(|()| path.ancestors().skip(1).try_for_each(fs::remove_dir));
 }
 
 /// A file that is arriving. It gets its name only once it is complete.

@@ -3,6 +3,7 @@
 use std::ffi::OsString;
 use std::fs;
 use std::net::SocketAddr;
+use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use windlass_common::plan::Plan;
@@ -39,12 +40,11 @@ impl Hardware {
         let info = read("/proc/cpuinfo");
         let model = info.lines().find_map(|line| line.strip_prefix("model name")?.split_once(':'));
         let cpu = model.map_or(std::env::consts::ARCH, |(_, name)| name.trim()).to_owned();
-        let installed = || fs::read_dir("/proc/driver/nvidia/gpus").map_or(0, Iterator::count);
         Self {
             machine: Machine { cpu, cores: all_cores() as u32 },
             gpus: match variable(Self::GPUS_VARIABLE) {
                 Some(list) => list.to_string_lossy().split(',').map(str::to_owned).collect(),
-                None => (0..installed()).map(|gpu| gpu.to_string()).collect(),
+                None => (0..usable_gpus(Path::new("/"))).map(|gpu| gpu.to_string()).collect(),
             },
             has_thread_count: variable(Self::THREADS_VARIABLE).is_some(),
             socket_buffer_max: read("/proc/sys/net/core/rmem_max").trim().parse().ok(),
@@ -56,6 +56,21 @@ impl Hardware {
         self.socket_buffer_max
             .is_some_and(|max| max < model_bytes.min(Limits::default().socket_buffer as u64))
     }
+}
+
+/// The number of GPUs that CUDA finds. The driver lists all of the machine's, but a container has devices only for its own.
+fn usable_gpus(root: &Path) -> usize {
+    let has_device = |gpu: &fs::DirEntry| {
+        let information = fs::read_to_string(gpu.path().join("information")).unwrap_or_default();
+        let minor = information.lines().find_map(|line| line.strip_prefix("Device Minor:"));
+        minor.is_none_or(|minor| root.join(format!("dev/nvidia{}", minor.trim())).exists())
+    };
+    fs::read_dir(root.join("proc/driver/nvidia/gpus"))
+        .into_iter()
+        .flatten()
+        .flatten()
+        .filter(has_device)
+        .count()
 }
 
 /// Names the hosts whose socket buffers are too small for this plan's model.
@@ -85,6 +100,23 @@ pub(crate) fn host_and_port(host: &str, port: u16) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_container_has_only_the_gpus_whose_devices_it_sees() {
+        let root = tempfile::tempdir().unwrap();
+        for minor in 0..8 {
+            let gpu = root.path().join(format!("proc/driver/nvidia/gpus/0000:1{minor}:00.0"));
+            fs::create_dir_all(&gpu).unwrap();
+            fs::write(gpu.join("information"), format!("Model: \t\t Test\nDevice Minor: \t {minor}\n"))
+                .unwrap();
+        }
+        assert_eq!(usable_gpus(root.path()), 0);
+        fs::create_dir(root.path().join("dev")).unwrap();
+        for name in ["nvidia4", "nvidia5", "nvidiactl"] {
+            fs::write(root.path().join("dev").join(name), "").unwrap();
+        }
+        assert_eq!(usable_gpus(root.path()), 2);
+    }
 
     #[test]
     fn the_default_buffers_of_linux_are_small_only_for_a_larger_model() {

@@ -6,17 +6,23 @@ use std::path::PathBuf;
 use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
+use windlass_common::exit::Exit;
 
 use super::hardware::Hardware;
 use super::local_process::SignalScope;
+use crate::error::{Failure, Outcome};
 use crate::run_dir::script_files::{Collection, CollectionStep};
 
 /// Servers take the first free UDP port from this one on, so that a firewall can allow them.
 pub(crate) const FIRST_PORT: u16 = 7171;
 pub(crate) const PORTS: u16 = 20;
-/// An agent's first line is this prefix and its version. A login script may print anything before it.
+/// An agent's first line is this prefix and its version. A login script may print anything before that.
 pub(super) const GREETING: &str = "windlass agent ";
 pub(super) const VERSION: &str = env!("WINDLASS_VERSION");
+/// The directory in a host's `~/.windlass` that holds the builds that controllers have sent.
+pub(super) const BUILDS: &str = ".builds";
+/// The host that needs no SSH, and runs in the working directory itself.
+pub(super) const LOCALHOST: &str = "localhost";
 /// Holds the process id of the agent that has started a leader. The leader's standard input is its channel.
 pub(super) const AGENT_VARIABLE: &str = "WINDLASS_AGENT";
 /// Holds results that the user has deleted. They may only have been moved, and their checkpoints exist nowhere else.
@@ -24,7 +30,6 @@ pub(super) const REMOVED: &str = ".windlass-removed";
 
 /// Identifies a process among those of all agents.
 pub(super) type ProcessId = u64;
-pub(super) const LEADER: ProcessId = 0;
 
 /// A message. Paths are relative to the working directory, and hosts are numbered in the order of `--hosts`.
 #[derive(Debug, Serialize, Deserialize)]
@@ -35,6 +40,8 @@ pub(super) enum Message {
     Failed(String),
 
     // The controller prepares each host with these requests, in this order.
+    /// The following files belong to the agent's own build.
+    Install,
     /// Selects the working directory, which is a copy of the controller's if `is_copy`.
     Enter {
         directory: PathBuf,
@@ -42,6 +49,11 @@ pub(super) enum Message {
         environment: BTreeMap<String, OsString>,
     },
     Entered(Box<HostInfo>),
+    /// Asks for the records of an earlier job, without the first `skipped`. The reply says whether it was found.
+    Attach {
+        job: String,
+        skipped: u64,
+    },
     /// Starts to answer probes with this identity.
     Listen {
         identity: String,
@@ -56,16 +68,28 @@ pub(super) enum Message {
     Prepare {
         program: Option<OsString>,
     },
-    /// Starts the leader, which must not give a new run one of the `taken` directories.
-    Lead {
-        arguments: Vec<OsString>,
-        taken: Vec<PathBuf>,
+    /// Has the first agent listen for the others, and start the job once they have connected.
+    Lead(Box<JobSpec>),
+    /// Has another agent connect to the first one, and serve that from then on. The reply says whether it was found.
+    Link {
+        address: String,
     },
 
+    // Between the first agent and the controller, during a job.
+    /// The payload is the leader's output.
+    Stdout,
+    Stderr,
+    Interrupt,
+    Ended(JobEnd),
+
     // Files are copied in both directions with these.
-    /// The controller's files, each with the digest of its contents.
+    /// The controller's files, or those that a host has written, each with the digest of its contents.
     Sources(Vec<(FileEntry, String)>),
-    /// The first host's results.
+    /// Asks another host for the files that it has written. Those in `deleted` are gone from the first host.
+    Gather {
+        deleted: Vec<PathBuf>,
+    },
+    /// The first host's files.
     Offer(Vec<FileEntry>),
     /// `others` were copied by an earlier command, and are not on offer now.
     Wanted {
@@ -82,11 +106,7 @@ pub(super) enum Message {
     File(FileEntry),
     Chunk,
 
-    // The first agent and the controller relay these.
-    ToHost(usize, Box<Message>),
-    ToLeader(Box<Message>),
-
-    // From the controller to the leader.
+    // From the first agent to the leader.
     /// `environment` identifies `--remote-setup` and `--env`.
     Hosts {
         hosts: Vec<Host>,
@@ -97,10 +117,13 @@ pub(super) enum Message {
     // From the leader.
     /// A directory of the first host that is copied back at the end of the run.
     Produces(PathBuf),
-    /// Creates a directory, which is emptied first if `is_new`.
+    /// The first agent passes on one of the following requests.
+    ToHost(usize, Box<Message>),
+    /// Creates a directory, which is emptied first if `is_new`. Its files are results, unless `is_private`.
     Directory {
         path: PathBuf,
         is_new: bool,
+        is_private: bool,
     },
     Collect(Collection, CollectionStep),
     /// Makes an identity readable at this path until the end of the run.
@@ -110,10 +133,36 @@ pub(super) enum Message {
     },
     Start(ProcessId, Command),
     Control(ProcessId, Control),
-    /// Has every agent forget its keys, and the first one offer its results. Each answers with `Done`.
+    /// Has every agent forget its keys, and the first one offer the results of all. That one answers with `Done`.
     EndRun,
 
     Event(ProcessId, Event),
+}
+
+/// What the first agent needs to run a job.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct JobSpec {
+    pub(super) id: String,
+    /// Whether it continues without a controller.
+    pub(super) is_detached: bool,
+    pub(super) has_script: bool,
+    /// The leader's arguments.
+    pub(super) arguments: Vec<OsString>,
+    /// The directories that the leader must not give to a new run.
+    pub(super) taken: Vec<PathBuf>,
+    pub(super) hosts: Vec<Host>,
+    /// Identifies `--remote-setup` and `--env`.
+    pub(super) environment: String,
+}
+
+/// How a job has ended.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) enum JobEnd {
+    /// The leader's exit code, unless a signal has killed it.
+    Exited(Option<i32>),
+    Lost(usize),
+    /// The agent of this host could not continue.
+    Failed(usize, String),
 }
 
 /// A process for an agent to start.
@@ -125,6 +174,8 @@ pub(crate) struct Command {
     /// Where the agent listens for a script, whose connections it forwards to the leader.
     pub(crate) socket: Option<PathBuf>,
     pub(crate) signal_scope: SignalScope,
+    /// Whether it may continue from files that an earlier process has saved on another host.
+    pub(crate) is_restart: bool,
 }
 
 /// What the owner of a process does to it.
@@ -158,6 +209,8 @@ pub(super) struct HostInfo {
     pub(super) hardware: Hardware,
     pub(super) addresses: Vec<String>,
     pub(super) directory: PathBuf,
+    /// Whether that is a copy of the controller's directory.
+    pub(super) is_copy: bool,
     /// A private directory for sockets and keys.
     pub(super) scratch: PathBuf,
     /// The directory of `windlass-ps` and `windlass-worker`.
@@ -172,6 +225,20 @@ pub(super) struct Host {
     /// The address at which all other hosts reach it, or why there is none.
     pub(super) address: Result<String, String>,
     pub(super) info: HostInfo,
+}
+
+impl Host {
+    pub(super) fn reachable_address(&self) -> Outcome<&str> {
+        self.address.as_deref().map_err(|problem| self.unreachable(problem))
+    }
+
+    pub(super) fn unreachable(&self, problem: &str) -> Failure {
+        Failure::new(Exit::Network, problem).with_hint(format!(
+            "open the UDP ports {FIRST_PORT} to {} of {} to the other hosts, or give its `address=` in a `--hostfile`",
+            FIRST_PORT + PORTS - 1,
+            self.name
+        ))
+    }
 }
 
 /// One version of a file.

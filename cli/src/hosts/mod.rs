@@ -2,10 +2,11 @@
 //!
 //! The user's command is the *controller*. It starts an *agent* on each host through SSH, and has the first agent start
 //! the same command again as the *leader*. The leader launches and supervises its runs like local ones, except that it
-//! starts some processes through its [`Cluster`]. The controller relays those messages, so that the hosts need no SSH
-//! access to each other.
+//! starts some processes through its [`Cluster`]. The first agent passes those messages to the others over QUIC, so the
+//! hosts need neither the controller nor SSH access to each other.
 //!
-//! An agent stops its processes when its channel ends, and every channel ends when its peer is silent.
+//! The controller then only follows the job's journal on the first host. The other agents stop their processes when they
+//! lose the first one, and that stops the job when it loses the controller, unless the job is detached.
 
 pub(crate) mod agent;
 mod channel;
@@ -14,6 +15,7 @@ pub(crate) mod controller;
 mod files;
 mod hardware;
 mod keys;
+mod link;
 mod local_process;
 mod message;
 mod scratch;

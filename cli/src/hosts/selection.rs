@@ -1,6 +1,6 @@
 //! Decides which files are copied to the hosts, and which are copied back.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use ignore::{DirEntry, WalkBuilder};
@@ -19,6 +19,16 @@ pub(super) fn sources() -> impl Iterator<Item = FileEntry> {
     let mut walk = WalkBuilder::new(".");
     walk.add_custom_ignore_filename(IGNORE_FILE).require_git(false).follow_links(true);
     files(walk.filter_entry(|entry| !is_generated(entry) && entry.path() != Path::new(".").join(RUNS)))
+}
+
+/// The directories in the working directory that are neither hidden nor generated, even if they are ignored.
+pub(super) fn directories() -> impl Iterator<Item = PathBuf> {
+    let mut walk = WalkBuilder::new(".");
+    walk.standard_filters(false).hidden(true).follow_links(true).max_depth(Some(1));
+    let entries = walk.filter_entry(|entry| !is_generated(entry)).build().flatten().skip(1);
+    entries
+        .map(|entry| PathBuf::from(entry.file_name()))
+        .filter(|path| path.is_dir() && path != Path::new(RUNS))
 }
 
 /// The files that a script has written in the working directory.

@@ -1,5 +1,11 @@
-//! Implements the hidden `windlass node`, which carries out a controller's requests on one host.
+//! Implements the hidden `windlass node`, which prepares one host as the controller asks, and then does its part of the job.
 
+mod attachment;
+mod exchange;
+mod hub;
+mod journal;
+mod member;
+mod outputs;
 mod probe;
 mod process;
 mod workspace;
@@ -8,130 +14,145 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
-use std::path::Path;
-use std::process::Stdio;
+use std::os::fd::AsFd;
+use std::path::{Path, PathBuf};
 
-use tokio::net::UnixStream;
 use windlass_common::exit::Exit;
 use windlass_process::ShutdownSignals;
+use windlass_transport::Identity;
 
-use super::channel::{self, Frame, Sender};
+use super::channel::{self, Receiver, Sender};
 use super::hardware::Hardware;
-use super::keys::UnnamedKeys;
-use super::local_process::SignalScope;
-use super::message::{AGENT_VARIABLE, Command, GREETING, HostInfo, LEADER, Message, VERSION};
+use super::link::Uplink;
+use super::message::{BUILDS, GREETING, HostInfo, JobSpec, Message, VERSION};
 use super::scratch::ScratchDirectory;
 use crate::error::{Failure, OrExit, Outcome};
 use crate::ui::print;
+use attachment::Attachment;
+use journal::{Found, Journal};
 use probe::Prober;
-use process::Processes;
 use workspace::Workspace;
 
-/// Serves the controller on standard input and output, and stops all processes when it is gone.
+/// Serves the controller on standard input and output.
 pub(crate) async fn serve() -> Outcome<()> {
     let mut signals = ShutdownSignals::listen().or_exit(Exit::System)?;
-    let scratch = ScratchDirectory::create()?;
+    let mut agent = Agent {
+        environment: BTreeMap::new(),
+        workspace: Workspace::default(),
+        scratch: ScratchDirectory::create()?,
+    };
     print(&format!("\n{GREETING}{VERSION}\n"))?;
     let [input, output] = [io::stdin().as_fd(), io::stdout().as_fd()]
         .map(|stream| stream.try_clone_to_owned().map(|fd| tokio::fs::File::from(File::from(fd))));
-    let (controller, mut requests) =
-        channel::open(input.or_exit(Exit::System)?, output.or_exit(Exit::System)?);
-    let mut agent = Agent {
-        processes: Processes::new(controller.clone()),
-        workspace: Workspace::new(controller.clone()),
-        controller,
-        environment: BTreeMap::new(),
-        prober: None,
-        leader: None,
-        keys: UnnamedKeys::default(),
-        scratch,
+    let (sender, mut receiver) = channel::open(input.or_exit(Exit::System)?, output.or_exit(Exit::System)?);
+    let part = tokio::select! {
+        part = agent.prepare(&sender, &mut receiver) => part,
+        () = signals.next() => return Ok(()),
     };
-    loop {
-        let request = tokio::select! {
-            request = requests.recv() => request,
-            () = signals.next() => None,
-        };
-        let Some(request) = request else { break };
-        if let Err(failure) = agent.handle(request).await {
-            agent.controller.send(Message::Failed(failure.message()));
-            break;
+    let controller = |skipped| Attachment { sender: sender.clone(), receiver, skipped };
+    let result = match part {
+        Ok(Some(Part::Hub(job, identity))) => hub::run(agent, *job, &identity, controller(0), signals).await,
+        Ok(Some(Part::Member(uplink))) => {
+            member::run(agent, uplink, signals).await;
+            Ok(())
         }
+        Ok(Some(Part::Attach(found, skipped))) => tokio::select! {
+            result = attachment::attach(found, controller(skipped), agent.scratch.path()) => result,
+            () = signals.next() => Ok(()),
+        },
+        nothing => nothing.map(drop),
+    };
+    if let Err(failure) = result {
+        sender.send(Message::Failed(failure.to_string()));
     }
-    agent.leader.iter().for_each(Sender::close);
-    agent.processes.stop().await;
-    agent.controller.flush().await;
+    sender.flush().await;
     Ok(())
 }
 
+/// What a prepared agent does.
+enum Part {
+    /// Runs a job, as the first of its hosts.
+    Hub(Box<JobSpec>, Identity),
+    /// Runs the processes that the first host asks for.
+    Member(Uplink),
+    /// Connects the controller to an earlier job, of whose records it already has this many.
+    Attach(Found, u64),
+}
+
 struct Agent {
-    controller: Sender,
-    /// The variables of `--env`.
+    /// The variables that its processes get in addition to its own.
     environment: BTreeMap<String, OsString>,
     workspace: Workspace,
-    prober: Option<Prober>,
-    processes: Processes,
-    leader: Option<Sender>,
-    keys: UnnamedKeys,
     scratch: ScratchDirectory,
 }
 
 impl Agent {
-    async fn handle(&mut self, (request, payload): Frame) -> Outcome<()> {
-        match request {
-            Message::Enter { directory, is_copy, environment } => {
-                workspace::enter(&directory, is_copy)?;
-                self.environment = environment;
-                self.controller.send(Message::Entered(Box::new(self.describe().or_exit(Exit::System)?)));
-            }
-            Message::Listen { identity } => {
-                let port = self.prober.insert(Prober::listen(&identity)?).port;
-                self.controller.send(Message::Listening { port });
-            }
-            Message::Probe(candidates) if let Some(prober) = &self.prober => {
-                self.controller.send(Message::Reached(prober.probe(candidates).await?));
-            }
-            Message::Prepare { program } => {
-                if let Some(prober) = self.prober.take() {
-                    prober.close().await;
+    /// Returns `None` if the controller is gone before it has given this agent a part.
+    async fn prepare(&mut self, controller: &Sender, requests: &mut Receiver) -> Outcome<Option<Part>> {
+        let (mut prober, mut identity) = (None, None);
+        while let Some((request, payload)) = requests.recv().await {
+            match request {
+                Message::Install if let Some(build) = cached_build() => workspace::enter(&build, false)?,
+                Message::Enter { directory, is_copy, environment } => {
+                    workspace::enter(&directory, is_copy)?;
+                    self.environment = environment;
+                    self.use_cached_build();
+                    controller
+                        .send(Message::Entered(Box::new(self.describe(is_copy).or_exit(Exit::System)?)));
                 }
-                program.iter().try_for_each(|program| self.check_program(program.as_ref()))?;
-                self.controller.send(Message::Done);
+                Message::Attach { job, skipped } => match Journal::find(&job).await? {
+                    Some(found) => return Ok(Some(Part::Attach(found, skipped))),
+                    None => controller.send(Message::Found(false)),
+                },
+                Message::Listen { identity } => {
+                    controller
+                        .send(Message::Listening { port: prober.insert(Prober::listen(&identity)?).port });
+                }
+                Message::Probe(candidates) if let Some(prober) = &prober => {
+                    controller.send(Message::Reached(prober.probe(candidates).await?));
+                }
+                Message::Prepare { program } if let Some(prober) = prober.take() => {
+                    identity = Some(prober.close().await);
+                    program.iter().try_for_each(|program| self.check_program(program.as_ref()))?;
+                    controller.send(Message::Done);
+                }
+                Message::Lead(job) if let Some(identity) = identity.take() => {
+                    return Ok(Some(Part::Hub(job, identity)));
+                }
+                Message::Link { address } if let Some(identity) = &identity => {
+                    let uplink = Uplink::connect(identity, &address).await;
+                    controller.send(Message::Found(uplink.is_ok()));
+                    return Ok(uplink.ok().map(Part::Member));
+                }
+                other => self.workspace.handle(other, &payload, controller).await?,
             }
-            Message::Lead { arguments, taken } => {
-                self.workspace.begin_leading(taken);
-                self.lead(arguments).or_fail(Exit::System, "could not start windlass")?;
-            }
-            Message::ToLeader(message) if let Some(leader) = &self.leader => {
-                leader.send_with(*message, payload)
-            }
-            Message::Key { path, identity } => {
-                self.keys
-                    .add(&path, identity.as_bytes())
-                    .or_fail(Exit::System, "could not store an identity")?;
-            }
-            Message::Start(id, command) => {
-                self.processes.start(id, &command, &self.environment, Stdio::piped())
-            }
-            Message::Control(id, control) => self.processes.control(id, control, payload),
-            Message::EndRun => {
-                self.keys.clear().or_exit(Exit::System)?;
-                self.workspace.offer_results();
-            }
-            other => self.workspace.handle(other, &payload).await?,
         }
-        Ok(())
+        Ok(None)
     }
 
     fn variable(&self, name: &str) -> Option<OsString> {
         self.environment.get(name).cloned().or_else(|| std::env::var_os(name))
     }
 
-    fn describe(&self) -> io::Result<HostInfo> {
+    /// Has scripts find the programs and the package that the controller has sent, before any other version.
+    fn use_cached_build(&mut self) {
+        let Some(build) = cached_build() else { return };
+        for (name, directory) in [("PATH", "bin"), ("PYTHONPATH", "python")] {
+            let mut paths = build.join(directory).into_os_string();
+            // An empty entry would stand for the working directory.
+            if let Some(others) = self.variable(name).filter(|others| !others.is_empty()) {
+                paths.extend([":".into(), others]);
+            }
+            self.environment.insert(name.to_owned(), paths);
+        }
+    }
+
+    fn describe(&self, is_copy: bool) -> io::Result<HostInfo> {
         Ok(HostInfo {
             hardware: Hardware::with_environment(|name| self.variable(name)),
             addresses: probe::own_addresses(),
             directory: std::env::current_dir()?,
+            is_copy,
             scratch: self.scratch.path().to_owned(),
             programs: std::env::current_exe()?.with_file_name(""),
         })
@@ -150,26 +171,11 @@ impl Agent {
         );
         if exists { Ok(()) } else { Err(Failure::usage(problem)) }
     }
+}
 
-    fn lead(&mut self, arguments: Vec<OsString>) -> io::Result<()> {
-        let (own, other) = UnixStream::pair()?;
-        let (reader, writer) = own.into_split();
-        let ((leader, mut messages), controller) = (channel::open(reader, writer), self.controller.clone());
-        let environment = vec![(AGENT_VARIABLE.into(), std::process::id().to_string().into())];
-        let command = Command {
-            program: std::env::current_exe()?.into(),
-            arguments,
-            environment,
-            socket: None,
-            signal_scope: SignalScope::Process,
-        };
-        self.processes.start(LEADER, &command, &self.environment, OwnedFd::from(other.into_std()?).into());
-        self.leader = Some(leader);
-        tokio::spawn(async move {
-            while let Some((message, payload)) = messages.recv().await {
-                controller.send_with(message, payload);
-            }
-        });
-        Ok(())
-    }
+/// The directory of this build, if a controller has sent it.
+fn cached_build() -> Option<PathBuf> {
+    let program = std::env::current_exe().ok()?;
+    let build = program.ancestors().nth(2)?;
+    build.parent()?.ends_with(BUILDS).then(|| build.to_owned())
 }

@@ -1,6 +1,6 @@
 //! Finds out at which addresses this host reaches the others, by completing an authenticated handshake.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
+use std::net::{Ipv4Addr, UdpSocket};
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -11,13 +11,13 @@ use windlass_common::exit::Exit;
 use windlass_common::ids::ServerId;
 use windlass_transport::{Endpoint, Identity, Limits, Role};
 
-use crate::error::{Failure, OrExit, Outcome};
+use crate::error::{OrExit, Outcome};
+use crate::hosts::link::{self, CLOSE_TIMEOUT};
 use crate::hosts::message::{FIRST_PORT, PORTS};
 
 const TIMEOUT: Duration = Duration::from_secs(8);
 /// Once one address of a host has answered, its others get this much longer.
 const GRACE_PERIOD: Duration = Duration::from_millis(500);
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The addresses of this host's interfaces, with those of IPv4 first.
 pub(super) fn own_addresses() -> Vec<String> {
@@ -37,16 +37,7 @@ pub(super) struct Prober {
 impl Prober {
     pub(super) fn listen(pem: &str) -> Outcome<Self> {
         let identity = Identity::from_pem(pem).or_exit(Exit::Input)?;
-        let bind = |port| {
-            let mut everywhere =
-                [IpAddr::from(Ipv6Addr::UNSPECIFIED), Ipv4Addr::UNSPECIFIED.into()].into_iter();
-            everywhere.find_map(|ip| {
-                Some((port, Endpoint::bind((ip, port).into(), &identity, &Limits::default()).ok()?))
-            })
-        };
-        let (port, endpoint) = (FIRST_PORT..FIRST_PORT + PORTS).find_map(bind).ok_or_else(|| {
-            Failure::new(Exit::Network, format!("all {PORTS} UDP ports from {FIRST_PORT} on are in use"))
-        })?;
+        let (port, endpoint) = link::bind(&identity, FIRST_PORT..FIRST_PORT + PORTS)?;
         let accepting = endpoint.clone();
         tokio::spawn(async move {
             while let Some(incoming) = accepting.accept().await {
@@ -64,9 +55,9 @@ impl Prober {
         Ok(join_all(hosts.map(|(role, addresses)| probe_host(&endpoint, role, addresses))).await)
     }
 
-    /// Frees the port for a server, since a firewall may allow only that one.
-    pub(super) async fn close(self) {
-        let Self { port, endpoint, .. } = self;
+    /// Frees the port for a server, and returns the host's identity.
+    pub(super) async fn close(self) -> Identity {
+        let Self { port, identity, endpoint } = self;
         endpoint.shutdown(CLOSE_TIMEOUT).await;
         drop(endpoint);
         let freed = async {
@@ -76,6 +67,7 @@ impl Prober {
         };
         // Another command may have taken it already.
         let _ = timeout(GRACE_PERIOD, freed).await;
+        identity
     }
 }
 

@@ -18,37 +18,31 @@ use crate::hosts::channel::{Sender, read_some, write_some};
 use crate::hosts::local_process::LocalProcess;
 use crate::hosts::message::{Command, Control, Event, Message, ProcessId};
 
-/// How long processes get for a final checkpoint, once the controller is gone.
-const GRACE_PERIOD: Duration = Duration::from_secs(120);
+/// How long processes get for a final checkpoint, once nobody is waiting for them.
+pub(super) const GRACE_PERIOD: Duration = Duration::from_secs(120);
 /// How long output is still read after a process exits. Another process may have inherited its pipes.
-const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
+pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// The wait status of a program that could not be started, as a shell reports it.
 const NOT_STARTED: i32 = 127 << 8;
 
 type Controls = mpsc::UnboundedReceiver<(Control, Vec<u8>)>;
 
 pub(super) struct Processes {
-    controller: Sender,
+    hub: Sender,
     running: BTreeMap<ProcessId, mpsc::UnboundedSender<(Control, Vec<u8>)>>,
     tasks: JoinSet<()>,
 }
 
 impl Processes {
-    pub(super) fn new(controller: Sender) -> Self {
-        Self { controller, running: BTreeMap::new(), tasks: JoinSet::new() }
+    pub(super) fn new(hub: Sender) -> Self {
+        Self { hub, running: BTreeMap::new(), tasks: JoinSet::new() }
     }
 
     /// A process that cannot be started is reported as one that has exited.
-    pub(super) fn start(
-        &mut self,
-        id: ProcessId,
-        command: &Command,
-        shared: &BTreeMap<String, OsString>,
-        stdin: Stdio,
-    ) {
+    pub(super) fn start(&mut self, id: ProcessId, command: &Command, shared: &BTreeMap<String, OsString>) {
         self.running.retain(|_, controls| !controls.is_closed());
-        let (events, (sender, controls)) = (Events(id, self.controller.clone()), mpsc::unbounded_channel());
-        match spawn(command, shared, stdin) {
+        let (events, (sender, controls)) = (Events(id, self.hub.clone()), mpsc::unbounded_channel());
+        match spawn(command, shared) {
             Ok((process, listener)) => {
                 self.running.insert(id, sender);
                 self.tasks.spawn(attend(process, listener, controls, events));
@@ -95,7 +89,6 @@ impl Events {
 fn spawn(
     command: &Command,
     shared: &BTreeMap<String, OsString>,
-    stdin: Stdio,
 ) -> io::Result<(LocalProcess, Option<UnixListener>)> {
     let listener = command.socket.as_ref().map(|path| {
         // An earlier process of the same worker may have left it.
@@ -108,7 +101,7 @@ fn spawn(
         .args(&command.arguments)
         .envs(shared)
         .envs(command.environment.iter().cloned())
-        .stdin(stdin)
+        .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
     Ok((LocalProcess::spawn(&mut builder, command.signal_scope)?, listener))

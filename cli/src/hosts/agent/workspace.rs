@@ -1,20 +1,20 @@
-//! Keeps an agent's working directory up to date, and offers the results in it.
+//! Keeps an agent's working directory up to date.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
 
 use windlass_checkpoint::file_digest;
 use windlass_common::exit::Exit;
 
+use super::outputs::Outputs;
 use crate::error::{Failure, OrExit, Outcome};
 use crate::hosts::channel::Sender;
 use crate::hosts::files::{self, Arriving};
 use crate::hosts::message::{FileEntry, Message, REMOVED};
-use crate::hosts::selection;
 use crate::run_dir;
+use crate::run_dir::script_files::{CollectionStep, OUTPUT};
 
 /// The directory in the user's home that holds the copies.
 const COPIES: &str = ".windlass";
@@ -44,101 +44,100 @@ fn set_aside(path: &Path) -> Outcome<()> {
         .or_fail(Exit::System, format!("could not move {} to {REMOVED}", path.display()))
 }
 
+#[derive(Default)]
 pub(super) struct Workspace {
-    controller: Sender,
+    pub(super) outputs: Outputs,
+    /// The controller's files for this job, and for earlier ones too.
+    sources: Vec<PathBuf>,
     copied: BTreeSet<PathBuf>,
     arriving: Option<Arriving>,
-    /// When the leader started, if it runs on this host.
-    leading_since: Option<SystemTime>,
-    /// The leader's directories that have not been offered yet.
-    results: Vec<PathBuf>,
     /// Empty directories that stand for runs on the controller's machine.
     placeholders: Vec<PathBuf>,
 }
 
 impl Workspace {
-    pub(super) fn new(controller: Sender) -> Self {
-        Self {
-            controller,
-            copied: BTreeSet::new(),
-            arriving: None,
-            leading_since: None,
-            results: Vec::new(),
-            placeholders: Vec::new(),
-        }
-    }
-
-    pub(super) async fn handle(&mut self, request: Message, payload: &[u8]) -> Outcome<()> {
+    /// Handles a request of the controller or of the first host.
+    pub(super) async fn handle(&mut self, request: Message, payload: &[u8], peer: &Sender) -> Outcome<()> {
         match request {
-            Message::Sources(files) => self.ask_for_changed(files).await?,
+            Message::Sources(files) => peer.send(self.changed(files)),
             Message::SetAside(paths) => {
                 paths.iter().filter(|path| path.exists()).try_for_each(|path| set_aside(path))?
             }
-            Message::Find(paths) => {
-                self.controller.send(Message::Found(paths.iter().any(|path| path.exists())))
-            }
+            Message::Find(paths) => peer.send(Message::Found(paths.iter().any(|path| path.exists()))),
             Message::Remove(paths) => self.remove(&paths)?,
             Message::File(entry) => self.arriving = Some(Arriving::begin(entry)?),
             Message::Chunk => {
                 if let Some(file) = Arriving::add(&mut self.arriving, payload)? {
                     let path = file.entry.path.clone();
                     file.save_as(&path)?;
+                    self.outputs.on_received(&path)?;
                 }
             }
-            Message::Directory { path, is_new } => {
+            Message::Directory { path, is_new, is_private } => {
                 if is_new && path.exists() {
                     fs::remove_dir_all(&path)
                         .or_fail(Exit::System, format!("could not remove {}", path.display()))?;
                 }
                 run_dir::create(&path)?;
+                let path = files::relative(&std::env::current_dir().or_exit(Exit::System)?, &path);
+                if is_private { self.outputs.add_private(path) } else { self.outputs.add_result(path) }
             }
-            Message::Collect(collection, step) => collection.take(&step)?,
-            Message::Produces(directory) => self.results.push(directory),
+            Message::Collect(collection, step) => {
+                collection.take(&step)?;
+                if let CollectionStep::End(run) = step {
+                    self.outputs.add_result(run.join(OUTPUT));
+                }
+            }
+            Message::Offer(files) => {
+                let paths = files.into_iter().filter(|file| self.outputs.wants(file)).map(|file| file.path);
+                peer.send(Message::Wanted {
+                    paths: BTreeSet::from_iter(paths).into_iter().collect(),
+                    others: Vec::new(),
+                });
+            }
+            Message::Gather { deleted } => {
+                self.outputs.follow_deletions(&deleted);
+                let written = self.outputs.take_new(std::iter::empty()).into_iter();
+                let with_digest = |file: FileEntry| file_digest(&file.path).ok().map(|digest| (file, digest));
+                peer.send(Message::Sources(written.filter_map(with_digest).collect()));
+            }
             Message::Wanted { paths, .. } => {
-                files::send(&paths, &self.controller).await?;
-                self.controller.send(Message::Done);
+                files::send(&paths, peer).await?;
+                peer.send(Message::Done);
             }
             _ => return Err(Failure::new(Exit::Run, "received an unexpected message")),
         }
         Ok(())
     }
 
-    async fn ask_for_changed(&mut self, files: Vec<(FileEntry, String)>) -> Outcome<()> {
+    /// The reply to the controller's list of files. One that differs only in its time gets the controller's.
+    fn changed(&mut self, files: Vec<(FileEntry, String)>) -> Message {
         self.copied = serde_json::from_slice(&fs::read(COPIED_FILE).unwrap_or_default()).unwrap_or_default();
         let offered = BTreeSet::from_iter(files.iter().map(|(file, _)| file.path.clone()));
+        let set_time = |file: &FileEntry| fs::File::open(&file.path)?.set_modified(file.modified);
         let changed = files.into_iter().filter(|(file, digest)| {
-            !(file.is_here() && file_digest(&file.path).is_ok_and(|own| own == *digest))
+            !(file.has_contents(digest) && (file.is_here() || set_time(file).is_ok()))
         });
-        let paths = tokio::task::spawn_blocking(|| changed.map(|(file, _)| file.path).collect());
-        let paths = paths.await.or_exit(Exit::System)?;
-        self.controller.send(Message::Wanted {
-            paths,
-            others: self.copied.difference(&offered).filter_map(|path| FileEntry::at(path)).collect(),
-        });
+        let paths = changed.map(|(file, _)| file.path).collect();
+        let others = self.copied.difference(&offered).filter_map(|path| FileEntry::at(path)).collect();
+        self.sources = offered.iter().cloned().collect();
         self.copied.extend(offered);
-        Ok(())
+        Message::Wanted { paths, others }
     }
 
     fn remove(&mut self, paths: &[PathBuf]) -> Outcome<()> {
         for path in paths.iter().filter(|&path| self.copied.remove(path)) {
-            // Python would import an empty directory as a package. This stops at the first that has files.
-            let _ =
-                fs::remove_file(path).and_then(|()| path.ancestors().skip(1).try_for_each(fs::remove_dir));
+            files::remove_with_empty_parents(path);
         }
         let list = serde_json::to_string(&self.copied).or_exit(Exit::System)?;
         fs::write(COPIED_FILE, list).or_fail(Exit::System, format!("could not write {COPIED_FILE}"))
     }
 
-    pub(super) fn begin_leading(&mut self, mut taken: Vec<PathBuf>) {
+    /// Begins a job, whose runs must not get one of the `taken` directories.
+    pub(super) fn begin_job(&mut self, mut taken: Vec<PathBuf>) {
         taken.retain(|directory| !directory.exists() && fs::create_dir_all(directory).is_ok());
-        (self.leading_since, self.placeholders) = (Some(SystemTime::now()), taken);
-    }
-
-    pub(super) fn offer_results(&mut self) {
-        let Some(since) = self.leading_since else { return self.controller.send(Message::Done) };
-        let results =
-            self.results.drain(..).filter(|path| path.exists()).flat_map(|path| selection::contents(&path));
-        self.controller.send(Message::Offer(results.chain(selection::written_since(since)).collect()));
+        self.placeholders = taken;
+        self.outputs.begin(&self.sources);
     }
 }
 

@@ -2,18 +2,31 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fs;
-use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use windlass_common::exit::Exit;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::job::{Job, LOCALHOST};
+use super::job::Job;
 use crate::error::{Failure, Outcome};
-use crate::hosts::files::{Arriving, relative};
-use crate::hosts::message::FileEntry;
+use crate::hosts::files::{self, Arriving, relative};
+use crate::hosts::message::{FileEntry, LOCALHOST};
 use crate::run_dir::{EVENTS_FILE, PLAN_FILE};
 use crate::ui::{remark_once, shell};
+
+fn ledgers() -> PathBuf {
+    std::env::home_dir().unwrap_or_default().join(".windlass/.downloads")
+}
+
+/// The versions of files that have come from any host.
+pub(super) fn all_downloads() -> HashSet<FileEntry> {
+    fs::read_dir(ledgers())
+        .into_iter()
+        .flatten()
+        .flatten()
+        .flat_map(|ledger| files::read_list(&ledger.path()))
+        .collect()
+}
 
 pub(super) struct Downloads<'a> {
     job: &'a Job,
@@ -28,14 +41,11 @@ pub(super) struct Downloads<'a> {
 impl<'a> Downloads<'a> {
     pub(super) fn new(job: &'a Job) -> Self {
         let source = format!("{:?}", (&job.hosts[0].name, &job.directory, job.directory_on(&job.hosts[0])));
-        let ledgers = std::env::home_dir().unwrap_or_default().join(".windlass/.downloads");
-        let ledger = ledgers.join(format!("{:016x}.jsonl", xxh3_64(source.as_bytes())));
+        let ledger = ledgers().join(format!("{:016x}.jsonl", xxh3_64(source.as_bytes())));
         // Without a ledger, more files count as edited, and nothing is lost.
-        let lines =
-            fs::create_dir_all(ledgers).and_then(|()| fs::read_to_string(&ledger)).unwrap_or_default();
-        let saved =
-            Vec::from_iter(lines.lines().filter_map(|line| serde_json::from_str::<FileEntry>(line).ok()));
-        let known = saved.iter().chain(job.files.values()).cloned().collect();
+        let _ = fs::create_dir_all(ledgers());
+        let saved = files::read_list(&ledger);
+        let known = saved.iter().chain(job.sources.files.values()).cloned().collect();
         let earlier = saved.into_iter().map(|file| (relative(&job.directory, &file.path), file)).collect();
         Self { job, known, ledger, earlier, arriving: None }
     }
@@ -45,7 +55,7 @@ impl<'a> Downloads<'a> {
     pub(super) fn outdated(&self) -> Vec<PathBuf> {
         let mut paths = BTreeSet::new();
         for (path, file) in &self.earlier {
-            if file.is_here() || self.job.files.contains_key(path) {
+            if file.is_here() || self.job.sources.files.contains_key(path) {
                 continue;
             }
             let directory = path.parent().filter(|directory| directory.file_name().is_some());
@@ -74,15 +84,15 @@ impl<'a> Downloads<'a> {
                 self.remember(file);
             }
         }
-        self.known.extend(self.job.files.values().cloned());
+        self.known.extend(self.job.sources.files.values().cloned());
     }
 
     /// The offered files that are new, or are missing here.
-    pub(super) fn choose(&self, mut files: Vec<FileEntry>) -> Vec<PathBuf> {
-        let is_remote = self.job.hosts[0].name != LOCALHOST;
-        files.retain(|file| {
-            is_remote && !file.is_here() && !(self.known.contains(file) && file.path.exists())
-        });
+    pub(super) fn choose(&mut self, mut files: Vec<FileEntry>) -> Vec<PathBuf> {
+        if self.job.hosts[0].name == LOCALHOST {
+            files.drain(..).for_each(|file| self.remember(file));
+        }
+        files.retain(|file| !file.is_here() && !(self.known.contains(file) && file.path.exists()));
         Vec::from_iter(BTreeSet::from_iter(files.into_iter().map(|file| file.path)))
     }
 
@@ -119,9 +129,8 @@ impl<'a> Downloads<'a> {
     }
 
     fn remember(&mut self, entry: FileEntry) {
-        if let (Ok(line), true) = (serde_json::to_string(&entry), self.known.insert(entry)) {
-            let ledger = fs::OpenOptions::new().create(true).append(true).open(&self.ledger);
-            let _ = ledger.and_then(|mut ledger| ledger.write_all((line + "\n").as_bytes()));
+        if self.known.insert(entry.clone()) {
+            let _ = files::add_to_list(&self.ledger, &entry);
         }
     }
 }

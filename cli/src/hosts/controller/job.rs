@@ -1,52 +1,64 @@
 //! Works out what the hosts need for a command: its arguments, its variables and its files.
 
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
-use windlass_checkpoint::file_digest;
 use windlass_common::exit::Exit;
 use windlass_ps::aggregator::rule::RuleSource;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::install::Wheel;
+use super::sources::Sources;
 use crate::args::{Given, HostFlags, HostSpec, Vary};
 use crate::error::{Failure, OrExit, Outcome};
 use crate::hosts::files::relative;
 use crate::hosts::hardware::hostname;
-use crate::hosts::message::FileEntry;
-use crate::hosts::selection::{self, IGNORE_FILE};
-use crate::run_dir::RUNS;
-use crate::ui::format::bytes;
-use crate::ui::shell;
+use crate::hosts::message::LOCALHOST;
+use crate::run_dir::{RUNS, RunLocation};
 
-/// The host that needs no SSH, and runs in the working directory itself.
-pub(super) const LOCALHOST: &str = "localhost";
+/// Holds the name of the hosts' copies of the working directory. It outlives a change of this machine's name.
+const NAME_FILE: &str = ".windlass/.name";
 /// Every host probes every other.
 const HOSTS_MAX: usize = 64;
-/// A larger working directory probably holds something that is not meant to be copied.
-const SOURCE_BYTES_MAX: u64 = 100_000_000;
 /// The flags whose files are copied whatever their size, and those that name a directory of results.
 const INPUTS: [&str; 5] = ["data", "test-data", "init-from", "plan", "worker-program"];
 const OUTPUTS: [&str; 3] = ["run-dir", "resume", "out"];
 
+/// What becomes of a job when its command ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Mode {
+    /// It stops.
+    Attached,
+    /// It continues, and the same command attaches to it.
+    Detached,
+    /// The command is only there to stop a detached job.
+    Stop,
+}
+
 /// A command for the hosts.
 #[derive(Debug)]
 pub(crate) struct Job {
+    /// Names the job on its first host.
+    pub(super) id: String,
+    pub(super) mode: Mode,
     pub(super) hosts: Vec<HostSpec>,
+    pub(super) wheels: Vec<Wheel>,
     pub(super) setup: Option<String>,
     pub(super) environment: BTreeMap<String, OsString>,
     /// The working directory on this machine.
     pub(super) directory: PathBuf,
     remote_directory: Option<PathBuf>,
+    machine_name: String,
     /// The leader's arguments.
     pub(super) arguments: Vec<OsString>,
     /// The program that runs the script.
     pub(super) program: Option<OsString>,
-    pub(super) files: BTreeMap<PathBuf, FileEntry>,
-    /// The digests of `files`, in their order.
-    pub(super) digests: Vec<String>,
+    pub(super) sources: Sources,
+    /// The directory of a new run. The first host cannot see that a run on this machine has it.
+    pub(super) new_run: Option<RunLocation>,
     pub(super) outputs: Vec<PathBuf>,
     pub(super) is_quiet: bool,
 }
@@ -55,7 +67,7 @@ impl Job {
     /// The job for this process's command line, which ends with `script`.
     ///
     /// # Errors
-    /// If the hosts or the variables are invalid, or there is too much to copy.
+    /// If the hosts or the variables are invalid.
     pub(crate) fn new(
         flags: &HostFlags,
         given: &Given,
@@ -82,29 +94,51 @@ impl Job {
         }
         let named_run =
             values("name").pop().filter(|_| !given.has("run-dir")).map(|name| Path::new(RUNS).join(name));
+        let new_run = RunLocation::new(given.value("name"), given.value("run-dir").map(Path::new), "");
+        let has_copies = flags.remote_dir.is_none() && hosts.iter().any(|host| host.name != LOCALHOST);
         let mut job = Self {
+            id: String::new(),
+            mode: match (flags.stop, flags.detach) {
+                (true, _) => Mode::Stop,
+                (false, true) => Mode::Detached,
+                (false, false) => Mode::Attached,
+            },
             hosts,
+            wheels: flags.remote_wheel.iter().map(|file| Wheel::new(file)).collect::<Outcome<_>>()?,
             setup: flags.remote_setup.clone(),
             environment: flags.env.iter().map(|text| variable(text)).collect::<Outcome<_>>()?,
             directory: std::env::current_dir()
                 .or_fail(Exit::System, "could not find the working directory")?,
             remote_directory: flags.remote_dir.clone(),
+            machine_name: if has_copies { machine_name() } else { String::new() },
             arguments,
             program: None,
-            files: BTreeMap::new(),
-            digests: Vec::new(),
+            sources: Sources::default(),
+            new_run: (!given.has("resume")).then_some(new_run).transpose()?,
             outputs: OUTPUTS.into_iter().flat_map(values).map(PathBuf::from).chain(named_run).collect(),
             is_quiet: given.has("quiet"),
         };
-        if job.hosts.iter().any(|host| job.directory_on(host).1) {
+        if has_copies {
             inputs.extend(rule_files(&values("aggregate"), given)?);
             // An input that does not exist here may exist on the hosts.
             inputs.retain(|path| path.exists());
-            job.select_files(&inputs, script)?;
+            let skipped = [&job.outputs[..], &flags.remote_wheel].concat();
+            job.sources = Sources::select(&job.directory, &inputs, &skipped, script, flags.copy_limit);
             job.relocate_arguments(&inputs);
         }
         job.program = job.arguments.get(job.arguments.len() - script.len()).cloned();
+        job.id = job.identify(script);
         Ok(job)
+    }
+
+    /// A detached job is named after its command, and any other is unique.
+    fn identify(&self, script: &[OsString]) -> String {
+        let mut words = Vec::from_iter(std::env::args_os().skip(1));
+        words.truncate(words.len() - script.len());
+        words.retain(|word| word != "--detach" && word != "--stop");
+        let unique = (self.mode == Mode::Attached).then(|| (std::process::id(), SystemTime::now()));
+        let command = (words, script, &self.hosts[0].name, self.directory_on(&self.hosts[0]), unique);
+        format!("{:016x}", xxh3_64(format!("{command:?}").as_bytes()))
     }
 
     /// The working directory on a host, and whether it is a copy. A copy repeats the whole path of the original, so that
@@ -113,35 +147,12 @@ impl Job {
         match &self.remote_directory {
             _ if host.name == LOCALHOST => (self.directory.clone(), false),
             Some(directory) => (directory.clone(), false),
-            None => (Path::new(&hostname()).join(relative(Path::new("/"), &self.directory)), true),
+            None => (Path::new(&self.machine_name).join(relative(Path::new("/"), &self.directory)), true),
         }
     }
 
     pub(super) fn environment_digest(&self) -> String {
         format!("{:016x}", xxh3_64(format!("{:?}", (&self.setup, &self.environment)).as_bytes()))
-    }
-
-    fn select_files(&mut self, inputs: &[PathBuf], script: &[OsString]) -> Outcome<()> {
-        let relative = |path: &PathBuf| relative(&self.directory, path);
-        let exempt = Vec::from_iter(inputs.iter().chain(&self.outputs).map(relative));
-        let mut sources = Vec::from_iter(selection::sources());
-        sources.retain(|file| !exempt.iter().any(|path| file.path.starts_with(path)));
-        // The script and its configuration are needed even if they are ignored, or are in a parent directory.
-        let named = script
-            .iter()
-            .skip(1)
-            .map(PathBuf::from)
-            .filter(|path| path.is_relative() && path.to_str().is_some());
-        sources.extend(named.filter_map(|path| FileEntry::at(&relative(&path))));
-        self.files = sources.into_iter().map(|file| (file.path.clone(), file)).collect();
-        check_size(self.files.values().collect())?;
-        let inputs = inputs.iter().flat_map(|path| selection::contents(&relative(path)));
-        self.files.extend(inputs.map(|file| (file.path.clone(), file)));
-        let digest = |path: &PathBuf| {
-            file_digest(path).or_fail(Exit::Input, format!("could not read {}", path.display()))
-        };
-        self.digests = self.files.keys().map(digest).collect::<Outcome<_>>()?;
-        Ok(())
     }
 
     /// Makes the absolute paths of copied files and of results relative.
@@ -152,7 +163,7 @@ impl Job {
                 text.split_at(text.find('=').filter(|_| text.starts_with("--")).map_or(0, |at| at + 1));
             let (path, moved) = (Path::new(path), relative(&self.directory, Path::new(path)));
             let is_copied =
-                self.files.keys().any(|file| file.starts_with(&moved)) && !moved.starts_with("..");
+                self.sources.files.keys().any(|file| file.starts_with(&moved)) && !moved.starts_with("..");
             if path.is_absolute()
                 && (is_copied || inputs.iter().chain(&self.outputs).any(|known| known == path))
             {
@@ -160,6 +171,20 @@ impl Job {
             }
         }
     }
+}
+
+/// The name that this machine had when it first copied the working directory.
+fn machine_name() -> String {
+    let (file, stored) = (Path::new(NAME_FILE), fs::read_to_string(NAME_FILE).unwrap_or_default());
+    let stored = stored.trim();
+    if !stored.is_empty() && !stored.contains('/') && !stored.starts_with('.') {
+        return stored.to_owned();
+    }
+    // In a directory that is not writable, the current name has to do.
+    let _ = fs::create_dir_all(file.with_file_name(""))
+        .and_then(|()| fs::write(file.with_file_name(".gitignore"), "*\n"))
+        .and_then(|()| fs::write(file, hostname()));
+    hostname()
 }
 
 /// The run directories on this machine that a new run could be named like.
@@ -217,25 +242,4 @@ fn variable(text: &str) -> Outcome<(String, OsString)> {
         _ => Err(Failure::usage(format!("`--env {text}` names no variable that is set"))
             .with_hint("use `--env NAME=VALUE`")),
     }
-}
-
-fn check_size(files: Vec<&FileEntry>) -> Outcome<()> {
-    let mut sizes = BTreeMap::<&Path, u64>::new();
-    for file in files {
-        let top = file.path.iter().next().filter(|name| *name != "..").map_or(&*file.path, Path::new);
-        *sizes.entry(top).or_default() += file.bytes;
-    }
-    let (total, mut largest) = (sizes.values().sum::<u64>(), Vec::from_iter(sizes));
-    if total <= SOURCE_BYTES_MAX {
-        return Ok(());
-    }
-    largest.sort_by_key(|(_, size)| Reverse(*size));
-    let largest =
-        largest.iter().take(5).map(|(path, size)| format!("{}: {}", shell::path(path), bytes(*size as f64)));
-    let (total, limit) = (bytes(total as f64), bytes(SOURCE_BYTES_MAX as f64));
-    Err(Failure::usage(format!("the working directory has {total} to copy, but the limit is {limit}"))
-        .with_details(largest.collect())
-        .with_hint(format!(
-            "list what the hosts do not need in {IGNORE_FILE}, or copy it yourself and pass `--remote-dir`"
-        )))
 }

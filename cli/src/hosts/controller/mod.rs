@@ -1,30 +1,34 @@
 //! Prepares the hosts from the user's machine, and has the first one run the command.
 
+mod bootstrap;
 mod download;
+mod follow;
+mod install;
 mod job;
 mod login;
-mod relay;
+mod sources;
 
 use std::path::PathBuf;
 
-use futures_util::future::{join_all, try_join_all};
+use futures_util::future::try_join_all;
 use windlass_common::exit::Exit;
 use windlass_common::ids::ServerId;
 use windlass_process::ShutdownSignals;
 use windlass_transport::{Role, RunAuthority};
 
 use super::hardware::host_and_port;
-use super::message::{Host, HostInfo, Message, REMOVED};
+use super::message::{Host, HostInfo, JobSpec, Message, REMOVED};
 use super::{files, selection};
 use crate::args::HostSpec;
 use crate::error::{Failure, OrExit, Outcome, interrupted};
-use crate::run_dir::PLAN_FILE;
+use crate::run_dir::{PLAN_FILE, RunLocation};
 use crate::ui::format::pluralize;
-use crate::ui::warning_names::IGNORE_VARIABLE;
 use crate::ui::{remark, remark_once};
 use download::Downloads;
 pub(crate) use job::Job;
+use job::Mode;
 use login::Login;
+use sources::Digested;
 
 /// Runs a job, and returns the exit code of its leader.
 ///
@@ -32,33 +36,74 @@ use login::Login;
 /// If a host cannot be prepared or is lost, or the results cannot be saved.
 pub(crate) async fn run(job: &Job) -> Outcome<u8> {
     let mut signals = ShutdownSignals::listen().or_exit(Exit::System)?;
+    let mut downloads = Downloads::new(job);
     let mut logins = tokio::select! {
-        logins = try_join_all(job.hosts.iter().map(|host| Login::open(host, job.setup.as_deref()))) => logins?,
+        logins = attach_or_start(job, &mut downloads) => logins?,
         () = signals.next() => return Err(interrupted()),
     };
-    let result = async {
-        let mut downloads = Downloads::new(job);
-        let outdated = downloads.outdated();
-        let hosts = tokio::select! {
-            hosts = prepare(job, &mut logins, &outdated) => hosts?,
-            () = signals.next() => return Err(interrupted()),
-        };
-        downloads.forget(&outdated);
-        check_outputs(job, &mut logins[0]).await?;
-        let first = &logins[0].sender;
-        first.send(Message::Lead { arguments: job.arguments.clone(), taken: job::existing_runs() });
-        first.send(Message::ToLeader(Box::new(Message::Hosts {
-            hosts,
-            environment: job.environment_digest(),
-        })));
-        relay::run(&mut logins, downloads, &mut signals).await
-    };
-    let result = result.await;
-    tokio::select! {
-        _ = join_all(logins.into_iter().map(Login::close)) => {}
-        () = signals.next() => {}
+    // The other logins stay open, because some systems end a user's processes with their session.
+    follow::run(job, logins.remove(0), downloads, &mut signals).await
+}
+
+/// Returns the logins, of which the first is attached to the job.
+async fn attach_or_start(job: &Job, downloads: &mut Downloads<'_>) -> Outcome<Vec<Login>> {
+    let (first, mut logins) = (&job.hosts[0], Vec::new());
+    if job.mode != Mode::Attached {
+        logins.push(Login::open(job, first).await?);
+        logins[0].enter(job, first).await?;
+        if follow::attach(job, &mut logins[0], 0).await? {
+            if !job.is_quiet {
+                remark(&format!("attached to the job on {}, whose output so far follows", first.name));
+            }
+            return Ok(logins);
+        }
     }
-    result
+    if job.mode == Mode::Stop {
+        return Err(Failure::usage(format!("{} has no detached job of this command", first.name))
+            .with_hint("add `--stop` to the command that started the job, in the same directory"));
+    }
+    job.new_run.iter().try_for_each(RunLocation::check_is_free)?;
+    let sources = job.sources.check_and_digest(&download::all_downloads(), job.is_quiet)?;
+    logins.extend(try_join_all(job.hosts[logins.len()..].iter().map(|host| Login::open(job, host))).await?);
+    let outdated = downloads.outdated();
+    let hosts = prepare(job, &mut logins, (&sources, &outdated)).await?;
+    downloads.forget(&outdated);
+    check_outputs(job, &mut logins[0]).await?;
+    start(job, hosts, &mut logins).await?;
+    if job.mode == Mode::Detached && !job.is_quiet {
+        remark(&format!("note: the job continues if this command ends\nhint: {}", follow::DETACHED_HINT));
+    }
+    Ok(logins)
+}
+
+/// Links the prepared hosts to the first one, which then starts the leader.
+async fn start(job: &Job, hosts: Vec<Host>, logins: &mut [Login]) -> Outcome<()> {
+    let (hub, (first, others)) = (hosts[0].clone(), logins.split_first_mut().expect("there is a host"));
+    let address = hub.reachable_address()?;
+    first.sender.send(Message::Lead(Box::new(JobSpec {
+        id: job.id.clone(),
+        is_detached: job.mode == Mode::Detached,
+        has_script: job.program.is_some(),
+        arguments: job.arguments.clone(),
+        taken: job::existing_runs(),
+        hosts,
+        environment: job.environment_digest(),
+    })));
+    if !others.is_empty() {
+        let Message::Listening { port } = first.reply().await? else { return Err(first.unexpected()) };
+        let link = async |(host, login): (&HostSpec, &mut Login)| match login
+            .ask(Message::Link { address: host_and_port(address, port) })
+            .await?
+        {
+            Message::Found(true) => Ok(()),
+            _ => Err(hub.unreachable(&format!("{} cannot reach {} on UDP port {port}", host.name, hub.name))),
+        };
+        try_join_all(job.hosts[1..].iter().zip(others).map(link)).await?;
+    }
+    match first.reply().await? {
+        Message::Found(true) => Ok(()),
+        _ => Err(first.unexpected()),
+    }
 }
 
 /// Rejects an output directory whose runs the first host does not have, since it could neither resume nor reuse them.
@@ -87,11 +132,14 @@ struct Listening {
     copied: usize,
 }
 
-async fn prepare(job: &Job, logins: &mut [Login], outdated: &[PathBuf]) -> Outcome<Vec<Host>> {
-    let authority = RunAuthority::new("probe").or_exit(Exit::System)?;
+/// The files that the hosts need, and the earlier results that they must set aside.
+type Changes<'a> = (&'a Digested, &'a [PathBuf]);
+
+async fn prepare(job: &Job, logins: &mut [Login], changes: Changes<'_>) -> Outcome<Vec<Host>> {
+    let authority = RunAuthority::new("hosts").or_exit(Exit::System)?;
     let setups = (0..).zip(&job.hosts).zip(logins.iter_mut()).map(async |((index, host), login)| {
         let identity = authority.issue(Role::Server(ServerId(index))).or_exit(Exit::System)?;
-        set_up(job, host, login, identity.to_pem(), outdated).await
+        set_up(job, host, login, identity.to_pem(), changes).await
     });
     let listening = try_join_all(setups).await?;
     let probes = logins.iter_mut().enumerate().map(|(index, login)| probe(login, index, &listening));
@@ -120,18 +168,10 @@ async fn set_up(
     host: &HostSpec,
     login: &mut Login,
     identity: &str,
-    outdated: &[PathBuf],
+    changes: Changes<'_>,
 ) -> Outcome<Listening> {
-    let (directory, is_copy) = job.directory_on(host);
-    let mut environment = job.environment.clone();
-    // The leader prints the warnings. This is not in the job's digest, because it cannot change a result.
-    if let Some(names) = std::env::var_os(IGNORE_VARIABLE) {
-        environment.entry(IGNORE_VARIABLE.into()).or_insert(names);
-    }
-    let Message::Entered(info) = login.ask(Message::Enter { directory, is_copy, environment }).await? else {
-        return Err(login.unexpected());
-    };
-    let copied = if is_copy { upload(job, login, outdated).await? } else { 0 };
+    let info = login.enter(job, host).await?;
+    let copied = if info.is_copy { upload(job, login, changes).await? } else { 0 };
     let Message::Listening { port } = login.ask(Message::Listen { identity: identity.to_owned() }).await?
     else {
         return Err(login.unexpected());
@@ -146,18 +186,16 @@ async fn set_up(
             info.addresses.iter().cloned().chain(configured).collect()
         }
     };
-    Ok(Listening { info: *info, port, candidates, copied })
+    Ok(Listening { info, port, candidates, copied })
 }
 
 /// Copies the files that differ, and returns their number.
-async fn upload(job: &Job, login: &mut Login, outdated: &[PathBuf]) -> Outcome<usize> {
+async fn upload(job: &Job, login: &mut Login, (sources, outdated): Changes<'_>) -> Outcome<usize> {
     set_aside(login, outdated.to_vec());
-    let Message::Wanted { paths, others } =
-        login.ask(Message::Sources(job.files.values().cloned().zip(job.digests.clone()).collect())).await?
-    else {
+    let Message::Wanted { paths, others } = login.ask(Message::Sources(sources.clone())).await? else {
         return Err(login.unexpected());
     };
-    if !paths.iter().all(|path| job.files.contains_key(path)) {
+    if !paths.iter().all(|path| job.sources.files.contains_key(path)) {
         return Err(login.unexpected());
     }
     let others = Vec::from_iter(others.into_iter().filter(|file| !file.is_here()).map(|file| file.path));

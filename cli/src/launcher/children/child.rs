@@ -144,13 +144,14 @@ fn start_remote(
     [mut out, mut errors]: [Output; 2],
     exits: mpsc::UnboundedSender<Exited>,
 ) -> Child {
-    let Program { file, arguments, environment, socket, signal_scope, .. } = program.clone();
+    let Program { file, arguments, environment, socket, signal_scope, is_restart, .. } = program.clone();
     let command = hosts::Command {
         program: file.into(),
         arguments,
         environment,
         socket: socket.as_ref().map(|_| host.socket(role)),
         signal_scope,
+        is_restart,
     };
     let (mut process, host) = (host.start(command, socket), Some(host.name().to_owned()));
     let (signals, mut queue) = mpsc::unbounded_channel();

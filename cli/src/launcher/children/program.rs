@@ -27,6 +27,8 @@ pub(crate) struct Program {
     /// The socket on which the launcher waits for a script.
     pub(crate) socket: Option<PathBuf>,
     pub(crate) signal_scope: SignalScope,
+    /// Whether it is a script that has run before in this role.
+    pub(crate) is_restart: bool,
 }
 
 /// The exit of a process.

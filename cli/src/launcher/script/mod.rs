@@ -325,6 +325,7 @@ impl Script {
             host,
             socket: Some(socket.to_owned()),
             signal_scope: SignalScope::Process,
+            is_restart: self.requests.restarts_so_far(role) > 0,
         };
         match options.nproc_per_worker {
             Some(count) => self.replicate(program, role, count),
