@@ -4,10 +4,17 @@
 #
 # Usage: scripts/cluster.sh RUN_DIRECTORY [flags of `windlass plan`]
 #
-#   scripts/cluster.sh runs/sync
-#   scripts/cluster.sh runs/async --mode async --servers 2 --workers 4
-#   scripts/cluster.sh runs/fedavg --mode fedavg --clients 100 --rounds 20
-#   windlass report runs/sync runs/async runs/fedavg --out runs/report
+# This example ranks three modes on the same data, budget and batch size, and evaluates each every 6,000 examples,
+# which is one round. The learning rates are those that `windlass compare --lr auto` finds with these flags.
+#
+#   for seed in 1 2 3; do
+#       same=(--servers 2 --workers 2 --clients 20 --batch-size 64 --epochs 3 --seed "$seed")
+#       steps=(--schedule constant --warmup 0 --evaluate-every 6000)
+#       scripts/cluster.sh "runs/manual/sync-$seed" "${same[@]}" "${steps[@]}" --mode sync --lr 0.464
+#       scripts/cluster.sh "runs/manual/async-$seed" "${same[@]}" "${steps[@]}" --mode async --lr 0.215
+#       scripts/cluster.sh "runs/manual/fedavg-$seed" "${same[@]}" --mode fedavg --local-lr 0.464
+#   done
+#   windlass report runs/manual --target 0.95 --out runs/report
 #
 # It uses the programs on PATH, or builds them if they are not installed. Unlike `windlass train`, it does not restart
 # processes: if one fails, it stops the others and exits with that process's code.
@@ -44,7 +51,7 @@ trap clean_up EXIT
 trap 'exit 130' INT TERM HUP
 
 # 1. The plan describes the whole run. Only server 0, the coordinator, reads the file.
-windlass plan --out "$private/plan.toml" "$@"
+windlass plan --out "$private/plan.toml" "$@" >/dev/null
 servers="$(sed -n 's/^servers = //p' "$private/plan.toml")"
 workers="$(sed -n 's/^workers = //p' "$private/plan.toml")"
 
@@ -62,8 +69,11 @@ until coordinator="$(sed -n 's/^listening on //p' "$private/output")" && [ -n "$
 done
 
 # 4. Servers do not evaluate the model. This optional observer does, and records the curve for `windlass report`.
-windlass watch --identity "$private/observer.pem" --coordinator "$coordinator" --record "$run" --quiet >/dev/null &
+# It shows what the run is waiting for once it is ready, and would miss the first evaluations if training began earlier.
+: >"$private/observed"
+windlass watch --identity "$private/observer.pem" --coordinator "$coordinator" --record "$run" >"$private/observed" 2>&1 &
 observer=$!
+until grep -q '^waiting for' "$private/observed" || ! kill -0 "$observer" 2>/dev/null; do sleep 0.1; done
 
 # 5. The other servers and the workers need only the coordinator's address, and may start in any order.
 for ((rank = 1; rank < servers; rank++)); do
@@ -85,5 +95,5 @@ while [ -n "$running" ]; do
     done
     running="$alive"
 done
-wait "$observer" || echo "note: the evaluations during training were not recorded" >&2
+wait "$observer" || { tail -n 3 "$private/observed"; echo "note: the evaluations during training were not recorded"; } >&2
 windlass eval "$run"

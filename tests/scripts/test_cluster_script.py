@@ -3,7 +3,9 @@
 import contextlib
 import json
 import os
+import re
 import signal
+import socket
 import subprocess
 import time
 from pathlib import Path
@@ -78,6 +80,38 @@ def test_it_trains(start, mode, flags):
     assert summary["completed"] and (summary["mode"], summary["servers"], summary["workers"]) == (mode, 2, 2)
     evaluation = json.loads(subprocess.check_output(["windlass", "eval", "--json", cluster.run]))
     assert evaluation["test_accuracy"] > 0.7 and "accuracy" in output
+    assert re.search(r"trained \d+ of \d+ (examples|rounds) steps=\d+ loss=\d", output)
+    assert re.search(rf"summary of \S+ in {mode} .*examples={summary['examples']} loss=\d", output)
+    examples = re.findall(r"finished steps=\d+ examples=(\d+) loss=\d", output)
+    assert len(examples) == 2 and sum(map(int, examples)) >= summary["examples"]
+
+
+@pytest.mark.ci
+def test_its_example_is_ranked_on_equal_terms(tmp_path):
+    example = "\n".join(re.findall(r"^#   (.*)", SCRIPT.read_text(), re.MULTILINE))
+    (tmp_path / "scripts").symlink_to(SCRIPT.parent)
+    command = ["bash", "-ec", example.replace("in 1 2 3", "in 1")]
+    output = subprocess.check_output(command, cwd=tmp_path, text=True, timeout=2 * TIMEOUT_S)
+    summary = " ".join(output.rpartition("Summary")[2].split())
+    assert "Shortest time to 95%" in summary and "cannot be ranked" not in summary
+    # A report of existing runs does not know how their learning rates were chosen.
+    assert set(re.findall(r"\[([a-z-]+)\]", summary)) <= {
+        "untuned-learning-rate",
+        "too-few-cores",
+        "cpu-steal",
+    }
+
+
+@pytest.mark.ci
+def test_the_script_in_the_readme_trains(tmp_path):
+    section = (
+        (SCRIPT.parents[1] / "README.md").read_text().partition("## Start servers and workers by script")[2]
+    )
+    with socket.socket(type=socket.SOCK_DGRAM) as free:
+        free.bind(("127.0.0.1", 0))
+        script = section.split("```")[1].removeprefix("sh").replace("7171", str(free.getsockname()[1]))
+    output = subprocess.check_output(["bash", "-ec", script], cwd=tmp_path, text=True, timeout=TIMEOUT_S)
+    assert re.search(r"test accuracy 9\d", output)
 
 
 @pytest.mark.parametrize(("send", "number"), [(os.killpg, signal.SIGINT), (os.kill, signal.SIGTERM)])

@@ -3,6 +3,8 @@
 use std::ffi::OsString;
 use std::sync::Arc;
 
+use windlass_common::exit::Exit;
+
 use crate::args::{Given, HostFlags, Vary};
 use crate::error::{Failure, Outcome};
 use crate::hosts::Cluster;
@@ -20,7 +22,14 @@ pub(super) async fn run(
         return command(None).await;
     }
     if Cluster::is_leader() {
-        return command(Some(Cluster::connect(arguments(given)).await?)).await;
+        let cluster = Cluster::connect(arguments(given)).await?;
+        return command(Some(Arc::clone(&cluster))).await.map_err(|failure| match failure.exit {
+            // These are about the files and the system of this host.
+            Exit::Input | Exit::System => {
+                Failure { error: anyhow::anyhow!("{}: {}", cluster.own_name(), failure.message()), ..failure }
+            }
+            _ => failure,
+        });
     }
     if given.has("dashboard") {
         return Err(Failure::usage("`--dashboard` cannot be used with `--hosts`")

@@ -93,6 +93,11 @@ impl Cluster {
         routes.processes.retain(|_, (on, _)| *on != host);
     }
 
+    /// The name of the first host, on which the leader runs.
+    pub(crate) fn own_name(&self) -> &str {
+        &self.hosts[0].name
+    }
+
     /// The number of slots of each host.
     pub(crate) fn slots(&self) -> Vec<u32> {
         self.hosts.iter().map(|host| host.slots).collect()

@@ -248,7 +248,8 @@ impl Processes {
             (Role::Worker(worker), Some(script)) => script.program(worker)?,
             _ => self.program(role)?,
         };
-        self.children.start(role, &program)
+        let own_host = self.cluster.as_ref().map(|cluster| cluster.own_name().to_owned());
+        self.children.start(role, &Program { own_host, ..program })
     }
 
     fn remote(&self, role: Role) -> Option<RemoteHost> {

@@ -145,8 +145,8 @@ impl Setup {
                 cluster.check(config.settings.cluster.workers, config.servers_max())?;
             }
         }
-        if let (None, Some((first, _))) = (&self.flags.out, cluster.hardware().next()) {
-            self.out.as_mut_os_string().push(file_name(&format!("-on-{first}")));
+        if self.flags.out.is_none() {
+            self.out.as_mut_os_string().push(file_name(&format!("-on-{}", cluster.own_name())));
         }
         self.cluster = Some(Arc::clone(cluster));
         Ok(())

@@ -84,7 +84,9 @@ pub(super) async fn run<'a>(
     let failed =
         |host: usize, problem| Failure::new(Exit::System, format!("{}: {problem}", job.hosts[host].name));
     match end {
-        JobEnd::Exited(Some(code)) if job.mode == Mode::Stop && code == i32::from(Exit::Interrupted.code()) => {
+        JobEnd::Exited(Some(code))
+            if job.mode == Mode::Stop && code == i32::from(Exit::Interrupted.code()) =>
+        {
             Ok(0)
         }
         JobEnd::Exited(Some(code)) => Ok(code as u8),

@@ -27,19 +27,17 @@ pub(super) struct Wheel {
 
 impl Wheel {
     pub(super) fn new(file: &Path) -> Outcome<Self> {
-        if !file.is_file() || file.extension().is_none_or(|extension| extension != "whl") {
-            return Err(Failure::new(
-                Exit::Input,
-                format!("`--remote-wheel {}` is not a wheel", file.display()),
-            ));
+        let name = file.file_name().unwrap_or_default().to_string_lossy();
+        if !(file.is_file() && name.contains("linux") && name.ends_with(".whl")) {
+            let problem = format!("`--remote-wheel {}` is not a wheel for Linux", file.display());
+            return Err(Failure::new(Exit::Input, problem));
         }
         Ok(Self { file: file.to_owned(), unpacked: OnceCell::new() })
     }
 
     /// The name of a wheel ends with its platform, such as `manylinux_2_28_x86_64`.
     fn runs_on(&self, architecture: &str) -> bool {
-        let name = self.file.file_stem().unwrap_or_default().to_string_lossy();
-        name.contains("linux") && name.ends_with(architecture)
+        self.file.file_stem().unwrap_or_default().to_string_lossy().ends_with(architecture)
     }
 
     async fn unpack(&self) -> Outcome<&Path> {

@@ -104,7 +104,7 @@ pub(super) fn start(
         .or_fail(Exit::System, format!("could not start {} ({})", name_of(role), program.file.display()))?;
     let child = &mut process.child;
     let (pid, stdin) = (child.id().expect("it has not been waited for"), child.stdin.take());
-    let echoes = program.echoes_output;
+    let (echoes, host) = (program.echoes_output, program.own_host.clone());
     let stdout = child
         .stdout
         .take()
@@ -131,7 +131,7 @@ pub(super) fn start(
         let last_lines = if echoes { Vec::new() } else { log.lock().tail.lines() };
         // Waiting fails only if something else has reaped the process, and nothing in this program does.
         if let Ok(status) = status {
-            let _ = exits.send(Exited { role, host: None, pid, status, last_lines });
+            let _ = exits.send(Exited { role, host, pid, status, last_lines });
         }
     });
     Ok((Child { signals, _stdin: stdin }, first_line))

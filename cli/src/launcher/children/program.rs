@@ -24,6 +24,8 @@ pub(crate) struct Program {
     pub(crate) transcript: Option<Transcript>,
     /// The host that it runs on, if not this one.
     pub(crate) host: Option<RemoteHost>,
+    /// The name of this host, if it is one of several.
+    pub(crate) own_host: Option<String>,
     /// The socket on which the launcher waits for a script.
     pub(crate) socket: Option<PathBuf>,
     pub(crate) signal_scope: SignalScope,
@@ -35,7 +37,7 @@ pub(crate) struct Program {
 #[derive(Debug)]
 pub(crate) struct Exited {
     pub(crate) role: Role,
-    /// The name of its host, if that is not this one.
+    /// The name of its host, with `--hosts`.
     pub(crate) host: Option<String>,
     pub(crate) pid: u32,
     pub(crate) status: ExitStatus,

@@ -323,6 +323,7 @@ impl Script {
             echoes_output: is_first,
             transcript: self.transcript.clone().filter(|_| is_first),
             host,
+            own_host: None,
             socket: Some(socket.to_owned()),
             signal_scope: SignalScope::Process,
             is_restart: self.requests.restarts_so_far(role) > 0,
