@@ -51,7 +51,7 @@ trap clean_up EXIT
 trap 'exit 130' INT TERM HUP
 
 # 1. The plan describes the whole run. Only server 0, the coordinator, reads the file.
-windlass plan --out "$private/plan.toml" "$@" >/dev/null
+windlass plan --out "$private/plan.toml" "$@"
 servers="$(sed -n 's/^servers = //p' "$private/plan.toml")"
 workers="$(sed -n 's/^workers = //p' "$private/plan.toml")"
 
@@ -68,18 +68,18 @@ until coordinator="$(sed -n 's/^listening on //p' "$private/output")" && [ -n "$
     sleep 0.1
 done
 
-# 4. Servers do not evaluate the model. This optional observer does, and records the curve for `windlass report`.
-# It shows what the run is waiting for once it is ready, and would miss the first evaluations if training began earlier.
-: >"$private/observed"
-windlass watch --identity "$private/observer.pem" --coordinator "$coordinator" --record "$run" >"$private/observed" 2>&1 &
-observer=$!
-until grep -q '^waiting for' "$private/observed" || ! kill -0 "$observer" 2>/dev/null; do sleep 0.1; done
-
-# 5. The other servers and the workers need only the coordinator's address, and may start in any order.
+# 4. The other servers and the workers need only the coordinator's address, and may start in any order.
 for ((rank = 1; rank < servers; rank++)); do
     windlass-ps --identity "$private/server-$rank.pem" --listen 127.0.0.1:0 --coordinator "$coordinator" >/dev/null &
     running="$running $!"
 done
+
+# 5. Servers do not evaluate the model. This optional observer does, and records the curve for `windlass report`.
+# The workers start once it says that the run is waiting for them, so that it misses no evaluation.
+: >"$private/observed"
+windlass watch --identity "$private/observer.pem" --coordinator "$coordinator" --record "$run" >"$private/observed" 2>&1 &
+observer=$!
+until grep -q '^waiting for' "$private/observed" || ! kill -0 "$observer" 2>/dev/null; do sleep 0.1; done
 for ((rank = 0; rank < workers; rank++)); do
     windlass-worker --identity "$private/worker-$rank.pem" --coordinator "$coordinator" &
     running="$running $!"

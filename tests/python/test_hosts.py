@@ -231,14 +231,15 @@ open(f"part-{windlass.rank()}", "w").write(os.environ["TOKEN"])
     assert f"vm2 has written another version of result.txt, which is saved as {versions[2].name}" in errors
 
 
-def test_a_checkpoint_of_the_script_reaches_the_other_hosts_before_they_start_again(network):
+@pytest.mark.parametrize("ignored", ["*.pt*", ""])
+def test_a_checkpoint_of_the_script_reaches_the_other_hosts_before_they_start_again(network, ignored):
     checkpoints = """
 from pathlib import Path
 print("found", {file.name: file.read_text() for file in sorted(Path().glob("*.pt"))})
 for name in ["own.pt", "shared.pt"][: 1 + (windlass.rank() == 0)]:
     Path(name).write_text(f"rank {windlass.rank()} {os.environ['TOKEN']}")
 run = """
-    network.laptop.write({"train.py": SCRIPT.replace("run = ", checkpoints), ".gitignore": "*.pt*"})
+    network.laptop.write({"train.py": SCRIPT.replace("run = ", checkpoints), ".gitignore": ignored})
     process = start_slowly(network, f"train --name a --env TOKEN=a {PYTHON}")
     network.vms[2].crash("train.py")
     process.until(lambda: "worker 2 on vm2 was killed" in process.output)

@@ -98,7 +98,7 @@ def test_its_example_is_ranked_on_equal_terms(tmp_path):
     assert set(re.findall(r"\[([a-z-]+)\]", summary)) <= {
         "untuned-learning-rate",
         "too-few-cores",
-        "cpu-steal",
+        "distorted-timing",
     }
 
 

@@ -34,7 +34,7 @@ pub(crate) fn train(
     client.enable_pipelining().map_err(client_failure)?;
     // The worker computes on one buffer while new parameters are received into the other.
     let mut buffers = [client.values(), client.values()];
-    let mut progress = Progress::default();
+    let mut progress = Progress::new(client.worker());
     let (mut waiting, mut holding) = (Duration::ZERO, Duration::ZERO);
     let incoming = client.pipeline_state().map_err(client_failure)?.incoming_buffer;
     let mut next = client.pull(&mut buffers[incoming]).map_err(client_failure)?;

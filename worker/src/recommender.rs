@@ -37,7 +37,7 @@ pub(crate) fn train(
     let [user_penalty, item_penalty] =
         [&data.train.users, &data.train.items].map(|ids| RowPenalty::new(schema.row_penalty, ids));
     let mut batches = RatingBatches::new(&plan, data.train)?;
-    let (mut bias, mut progress) = (client.values(), Progress::default());
+    let (mut bias, mut progress) = (client.values(), Progress::new(client.worker()));
     let mut next = client.pull(&mut bias).map_err(client_failure)?;
     let first = if let Next::Step(step) = next { step } else { Step(0) };
     let mut emulation = Emulation::new(&plan, client.worker(), first).reporting_to(client.timeline());

@@ -234,7 +234,7 @@ fn run_steps(
     let mut batches = BatchLoader::new(&plan, client, data)?;
     let mut parameters = client.values();
     let mut overlap = OverlapState::new(&plan, parameters.len());
-    let mut progress = Progress::default();
+    let mut progress = Progress::new(client.worker());
     let mut next = client.pull(&mut parameters).map_err(client_failure)?;
     let mut incoming = None;
     let first = if let Next::Step(step) = next { step } else { Step(0) };

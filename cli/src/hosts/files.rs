@@ -63,6 +63,11 @@ pub(super) async fn send_as(source: &Path, entry: FileEntry, sender: &Sender) ->
     }
 }
 
+/// Where a host's version of a file is saved if its path is taken.
+pub(super) fn version_of(host: &str, path: &Path) -> PathBuf {
+    path.with_added_extension(format!("from-{host}"))
+}
+
 /// Reads a file with one entry per line. A missing one is empty.
 pub(super) fn read_list(list: &Path) -> Vec<FileEntry> {
     fs::read_to_string(list)

@@ -83,6 +83,8 @@ pub(super) enum Message {
     Ended(JobEnd),
 
     // Files are copied in both directions with these.
+    /// Files that a host has written itself, and that the next `Sources` leave alone if they still have these digests.
+    Keep(Vec<(PathBuf, String)>),
     /// The controller's files, or those that a host has written, each with the digest of its contents.
     Sources(Vec<(FileEntry, String)>),
     /// Asks another host for the files that it has written. Those in `deleted` are gone from the first host.

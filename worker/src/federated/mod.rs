@@ -94,13 +94,13 @@ fn run<T>(
     let emulation = Emulation::new(&plan, client.worker(), Step(0)).reporting_to(client.timeline());
     let mut trainer = FederatedTrainer {
         seed: plan.seed,
+        progress: Progress::new(client.worker()),
         dropout: plan.heterogeneity.dropout,
         client,
         clients,
         work,
         emulation,
         parameters,
-        progress: Progress::default(),
     };
     let first = trainer.client.pull(&mut trainer.parameters).map_err(client_failure)?;
     let started = Instant::now();

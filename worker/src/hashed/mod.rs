@@ -54,7 +54,7 @@ fn run_steps(
     model: &HashedModel,
     files: Rc<TrainingFiles<'_>>,
 ) -> Result<WorkerReport, Failure> {
-    let (mut bias, mut progress) = (client.values(), Progress::default());
+    let (mut bias, mut progress) = (client.values(), Progress::new(client.worker()));
     let mut loader = BatchLoader::new(plan, model, files);
     let mut next = client.pull(&mut bias).map_err(client_failure)?;
     let first = if let Next::Step(step) = next { step } else { Step(0) };

@@ -110,7 +110,7 @@ impl<'a> Exchange<'a> {
             _ => self.outputs.has_written(&own),
         });
         match is_taken {
-            true => file.path.with_added_extension(format!("from-{}", self.members[member].host.name)),
+            true => files::version_of(&self.members[member].host.name, &file.path),
             false => file.path.clone(),
         }
     }

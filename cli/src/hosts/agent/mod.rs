@@ -53,7 +53,7 @@ pub(crate) async fn serve() -> Outcome<()> {
     let result = match part {
         Ok(Some(Part::Hub(job, identity))) => hub::run(agent, *job, &identity, controller(0), signals).await,
         Ok(Some(Part::Member(uplink))) => {
-            member::run(agent, uplink, signals).await;
+            member::run(agent, *uplink, signals).await;
             Ok(())
         }
         Ok(Some(Part::Attach(found, skipped))) => tokio::select! {
@@ -74,7 +74,7 @@ enum Part {
     /// Runs a job, as the first of its hosts.
     Hub(Box<JobSpec>, Identity),
     /// Runs the processes that the first host asks for.
-    Member(Uplink),
+    Member(Box<Uplink>),
     /// Connects the controller to an earlier job, of whose records it already has this many.
     Attach(Found, u64),
 }
@@ -122,7 +122,7 @@ impl Agent {
                 Message::Link { address } if let Some(identity) = &identity => {
                     let uplink = Uplink::connect(identity, &address).await;
                     controller.send(Message::Found(uplink.is_ok()));
-                    return Ok(uplink.ok().map(Part::Member));
+                    return Ok(uplink.ok().map(Box::new).map(Part::Member));
                 }
                 other => self.workspace.handle(other, &payload, controller).await?,
             }

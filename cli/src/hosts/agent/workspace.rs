@@ -50,6 +50,8 @@ pub(super) struct Workspace {
     /// The controller's files for this job, and for earlier ones too.
     sources: Vec<PathBuf>,
     copied: BTreeSet<PathBuf>,
+    /// The files of which this host keeps its own version.
+    kept: BTreeSet<PathBuf>,
     arriving: Option<Arriving>,
     /// Empty directories that stand for runs on the controller's machine.
     placeholders: Vec<PathBuf>,
@@ -59,6 +61,10 @@ impl Workspace {
     /// Handles a request of the controller or of the first host.
     pub(super) async fn handle(&mut self, request: Message, payload: &[u8], peer: &Sender) -> Outcome<()> {
         match request {
+            Message::Keep(mut files) => {
+                files.retain(|(path, digest)| file_digest(path).is_ok_and(|own| own == *digest));
+                self.kept = files.into_iter().map(|(path, _)| path).collect();
+            }
             Message::Sources(files) => peer.send(self.changed(files)),
             Message::SetAside(paths) => {
                 paths.iter().filter(|path| path.exists()).try_for_each(|path| set_aside(path))?
@@ -118,9 +124,9 @@ impl Workspace {
         let changed = files.into_iter().filter(|(file, digest)| {
             !(file.has_contents(digest) && (file.is_here() || set_time(file).is_ok()))
         });
-        let paths = changed.map(|(file, _)| file.path).collect();
+        let paths = changed.map(|(file, _)| file.path).filter(|path| !self.kept.contains(path)).collect();
         let others = self.copied.difference(&offered).filter_map(|path| FileEntry::at(path)).collect();
-        self.sources = offered.iter().cloned().collect();
+        self.sources = offered.difference(&self.kept).cloned().collect();
         self.copied.extend(offered);
         Message::Wanted { paths, others }
     }

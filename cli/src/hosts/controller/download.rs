@@ -92,7 +92,7 @@ impl<'a> Downloads<'a> {
         if self.job.hosts[0].name == LOCALHOST {
             files.drain(..).for_each(|file| self.remember(file));
         }
-        files.retain(|file| !file.is_here() && !(self.known.contains(file) && file.path.exists()));
+        files.retain(|file| !(file.is_here() || self.known.contains(file) && file.path.exists()));
         Vec::from_iter(BTreeSet::from_iter(files.into_iter().map(|file| file.path)))
     }
 
@@ -112,7 +112,7 @@ impl<'a> Downloads<'a> {
         let Some(file) = Arriving::add(&mut self.arriving, chunk)? else { return Ok(()) };
         let (host, mut path) = (&self.job.hosts[0].name, file.entry.path.clone());
         while FileEntry::at(&path).is_some_and(|own| !self.known.contains(&own) && own != file.entry) {
-            path.add_extension(format!("from-{host}"));
+            path = files::version_of(host, &path);
         }
         if path != file.entry.path {
             let (own, other) = (shell::path(&file.entry.path), shell::path(&path));

@@ -87,6 +87,7 @@ pub(super) async fn run<'a>(
         JobEnd::Exited(Some(code))
             if job.mode == Mode::Stop && code == i32::from(Exit::Interrupted.code()) =>
         {
+            remark("the job has stopped");
             Ok(0)
         }
         JobEnd::Exited(Some(code)) => Ok(code as u8),

@@ -46,7 +46,7 @@ const ERROR_LINES_MAX: usize = 20;
 
 /// A running agent.
 pub(super) struct Login {
-    name: String,
+    pub(super) name: String,
     pub(super) sender: Sender,
     pub(super) receiver: Receiver,
     ssh: Ssh,

@@ -192,7 +192,8 @@ async fn set_up(
 /// Copies the files that differ, and returns their number.
 async fn upload(job: &Job, login: &mut Login, (sources, outdated): Changes<'_>) -> Outcome<usize> {
     set_aside(login, outdated.to_vec());
-    let Message::Wanted { paths, others } = login.ask(Message::Sources(sources.clone())).await? else {
+    login.sender.send(Message::Keep(sources.written_by(&login.name)));
+    let Message::Wanted { paths, others } = login.ask(Message::Sources(sources.files.clone())).await? else {
         return Err(login.unexpected());
     };
     if !paths.iter().all(|path| job.sources.files.contains_key(path)) {

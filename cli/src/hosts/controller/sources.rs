@@ -10,14 +10,31 @@ use windlass_checkpoint::file_digest;
 use windlass_common::exit::Exit;
 
 use crate::error::{Failure, OrExit, Outcome};
-use crate::hosts::files::relative;
+use crate::hosts::files::{relative, version_of};
 use crate::hosts::message::FileEntry;
 use crate::hosts::selection::{self, IGNORE_FILE};
 use crate::ui::format::bytes;
 use crate::ui::{remark, shell};
 
-/// Files with the digests of their contents.
-pub(super) type Digested = Vec<(FileEntry, String)>;
+/// The files to upload.
+pub(super) struct Digested {
+    /// Each with the digest of its contents, sorted by path.
+    pub(super) files: Vec<(FileEntry, String)>,
+    /// Those that have come from the hosts.
+    downloaded: Vec<PathBuf>,
+}
+
+impl Digested {
+    /// The downloads of which this host has written another version, with the digest of that.
+    pub(super) fn written_by(&self, host: &str) -> Vec<(PathBuf, String)> {
+        let with_digest = |path: &PathBuf| {
+            let version = version_of(host, path);
+            let index = self.files.binary_search_by(|(file, _)| file.path.cmp(&version)).ok()?;
+            Some((path.clone(), self.files[index].1.clone()))
+        };
+        self.downloaded.iter().filter_map(with_digest).collect()
+    }
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Sources {
@@ -88,7 +105,9 @@ impl Sources {
                 .or_fail(Exit::Input, format!("could not read {}", file.path.display()));
             Ok((file.clone(), digest?))
         };
-        self.files.values().map(with_digest).collect()
+        let downloaded =
+            self.files.values().filter(|file| !is_own(file)).map(|file| file.path.clone()).collect();
+        Ok(Digested { files: self.files.values().map(with_digest).collect::<Outcome<_>>()?, downloaded })
     }
 }
 
