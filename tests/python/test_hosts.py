@@ -102,7 +102,7 @@ def test_mistakes_are_named_before_anything_trains(network):
     )
     assert "could not enter /run/home/missing" in error(6, f"train {MODEL} --remote-dir missing")
     assert re.search("error: vm0: .*missing.csv", error(3, "train --data missing.csv"))
-    assert "worker 0 on vm0 exited" in error(5, "train -- python missing.py")
+    assert "worker 0 on vm0 exited" in error(5, "train -- python missing.py", hosts="--hosts vm0")
     (network.vms[2].home / ".ssh/authorized_keys").unlink()
     assert re.search("(?s)could not log in to vm2.*Permission denied", error(4))
     (network.home / ".ssh/known_hosts").unlink()

@@ -245,7 +245,11 @@ impl Processes {
 
     fn spawn(&mut self, role: Role) -> Outcome<oneshot::Receiver<String>> {
         let program = match (role, &self.script) {
-            (Role::Worker(worker), Some(script)) => script.program(worker)?,
+            (Role::Worker(worker), Some(script)) => {
+                // A restarted script is admitted as soon as it asks, so its identity file must exist before it starts.
+                self.credentials(role)?;
+                script.program(worker)?
+            }
             _ => self.program(role)?,
         };
         let own_host = self.cluster.as_ref().map(|cluster| cluster.own_name().to_owned());

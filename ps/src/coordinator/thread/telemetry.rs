@@ -108,9 +108,11 @@ impl CoordinatorThread {
         let point = self.curve.take_point(clock::now(), &self.plan, &status);
         if self.last_progress.is_none_or(|last| last.elapsed() >= PROGRESS_INTERVAL) {
             self.last_progress = Some(Instant::now());
-            let position = match status.rounds_target {
-                0 => format!("{} of {} examples", status.examples.0, status.examples_target.0),
-                target => format!("{} of {target} rounds", status.rounds),
+            let position = match (status.rounds_target, status.examples_target.0) {
+                // A script decides itself how long it trains.
+                (0, 0) => format!("{} examples", status.examples.0),
+                (0, target) => format!("{} of {target} examples", status.examples.0),
+                (target, _) => format!("{} of {target} rounds", status.rounds),
             };
             tracing::info!(steps = status.steps, loss = decimal(status.loss, 4), "trained {position}");
         }
