@@ -252,8 +252,7 @@ impl Processes {
             }
             _ => self.program(role)?,
         };
-        let own_host = self.cluster.as_ref().map(|cluster| cluster.own_name().to_owned());
-        self.children.start(role, &Program { own_host, ..program })
+        self.children.start(role, &program)
     }
 
     fn remote(&self, role: Role) -> Option<RemoteHost> {
@@ -335,6 +334,7 @@ impl Processes {
             arguments,
             environment: environment.chain(self.environment.clone()).collect(),
             host,
+            own_host: self.cluster.as_ref().map(|cluster| cluster.own_name().to_owned()),
             ..Program::default()
         })
     }

@@ -323,7 +323,7 @@ impl Script {
             echoes_output: is_first,
             transcript: self.transcript.clone().filter(|_| is_first),
             host,
-            own_host: None,
+            own_host: options.cluster.as_ref().map(|cluster| cluster.own_name().to_owned()),
             socket: Some(socket.to_owned()),
             signal_scope: SignalScope::Process,
             is_restart: self.requests.restarts_so_far(role) > 0,
