@@ -101,8 +101,6 @@ def test_mistakes_are_named_before_anything_trains(network):
         2, f"compare {MODEL} --modes sync --vary workers=1,4"
     )
     assert "could not enter /run/home/missing" in error(6, f"train {MODEL} --remote-dir missing")
-    assert re.search("error: vm0: .*missing.csv", error(3, "train --data missing.csv"))
-    assert "worker 0 on vm0 exited" in error(5, "train -- python missing.py", hosts="--hosts vm0")
     (network.vms[2].home / ".ssh/authorized_keys").unlink()
     assert re.search("(?s)could not log in to vm2.*Permission denied", error(4))
     (network.home / ".ssh/known_hosts").unlink()
@@ -111,6 +109,13 @@ def test_mistakes_are_named_before_anything_trains(network):
     os.truncate(network.home / "train.py", 200_000_000)
     assert "train.py: 200" in error(2) and not (network.home / "runs").exists()
     assert "Host key verification failed" in error(4, f"train {MODEL} --copy-limit 201")
+
+
+def test_errors_on_the_first_host_name_it(network):
+    missing_data = network.start("train --data missing.csv", hosts="--hosts vm0").finish(3)
+    assert re.search("error: vm0: .*missing.csv", missing_data.stderr)
+    missing_script = network.start("train -- python missing.py", hosts="--hosts vm0").finish(5)
+    assert "worker 0 on vm0 exited" in missing_script.stderr
 
 
 def test_blocked_udp_is_named_with_the_ports_to_open(network):
