@@ -5,7 +5,7 @@
 # Usage: scripts/cluster.sh RUN_DIRECTORY [flags of `windlass plan`]
 #
 # This example ranks three modes on the same data, budget and batch size, and evaluates each every 6,000 examples,
-# which is one round. The learning rates are those that `windlass compare --lr auto` finds with these flags.
+# which is one round. The learning rates come from `windlass compare --lr auto --target 0.92` with one seed.
 #
 #   for seed in 1 2 3; do
 #       same=(--servers 2 --workers 2 --clients 20 --batch-size 64 --epochs 3 --seed "$seed")
