@@ -532,7 +532,7 @@ def test_flags_that_a_custom_aggregation_would_bypass_are_rejected(workspace, fl
             "1 / 0",
             "every client failed in every round, the first with ZeroDivisionError",
         ),
-        slow('log("server.log", "started")', "grid.send_and_receive([])", "uses grid.send_and_receive"),
+        slow("    found = {name", "    grid.push_messages([])\n    found = {name", "sends messages itself"),
         slow('"w": Array(w)', '"w": Array(w.T)', "has the shape (3, 2), but the initial array has (2, 3)"),
         slow('config["lr"] = 0.0', "batches = batches + 2**25", "has integers beyond 16777216"),
         slow('"batches": Array(np.asarray(batches + c + 1))', "", "different keys, such as `batches`"),
@@ -541,7 +541,6 @@ def test_flags_that_a_custom_aggregation_would_bypass_are_rejected(workspace, fl
         slow(
             "    found = {name", "    FedAvg().start(grid, initial)\n    found = {name", "a second strategy"
         ),
-        slow("@server.main()", "", "`server_fn` is not supported"),
     ],
     ids=lambda text: "".join(filter(str.isalnum, text))[:12],
 )

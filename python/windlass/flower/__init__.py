@@ -3,6 +3,9 @@
 Rank 0 runs the ServerApp and its strategy (`_server`). All workers run ClientApps and push their updates
 (`_worker`), and the parameter servers aggregate them. The strategy's messages, the clients' metrics and their
 state are exchanged through files in the run directory (`_journal`), where they also survive a restart.
+
+A ServerApp with its own loop or a `server_fn` aggregates by itself, and the workers only answer its messages
+(`_own_loop`).
 """
 
 from ._main import main

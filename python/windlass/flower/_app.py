@@ -19,6 +19,7 @@ from flwr.serverapp.strategy import Result, Strategy
 
 from .._clients import ClientCalls
 from .._errors import refused, warn
+from ._sampling import reject_endless_waits
 
 
 def node_of(client: int) -> int:
@@ -79,10 +80,9 @@ class App:
         """Runs the ServerApp, with `start` in place of `Strategy.start`."""
         server_app = self._load("serverapp")
         if getattr(server_app, "_main", True) is None:
-            raise refused(
-                "the ServerApp has no `@app.main()` function, and `server_fn` is not supported",
-                hint="migrate the app to Flower's Message API and the strategies in flwr.serverapp.strategy",
-            )
+            # The grid may reject a `server_fn`. Later, Flower would take that for the failure of a client.
+            grid.push_messages([])
+        reject_endless_waits(self.clients)
         Strategy.start = start  # type: ignore[method-assign]
         server_app(grid, Context(1, 0, {}, RecordDict(), dict(self._run_config)))
 

@@ -1,22 +1,40 @@
 """The grids through which a ServerApp sees its clients."""
 
+import functools
+import itertools
+import sys
+import threading
+import time
 from collections import Counter
 from collections.abc import Iterable
 from typing import Any
 
-from flwr.app import Message
+from flwr.app import Message, RecordDict
+from flwr.serverapp import Grid
 
-from .._errors import refused
+from .._errors import refused, warn
 from .._windlass import Refused
 from . import _records
 from ._app import App, client_of, node_of
+from ._journal import wait_for
 
 
-class NodeList:
+class NodeList(Grid):
     """A grid that only lists the clients. Windlass delivers the messages of a strategy itself."""
 
     def __init__(self, clients: int) -> None:
         self._clients = clients
+        # The module that defines `Run` depends on Flower's version.
+        self.set_run(sys.modules[Grid.__module__].Run.create_empty(1))
+
+    @property
+    def run(self) -> Any:
+        """Flower's description of the run."""
+        return self._description
+
+    def set_run(self, run: Any) -> None:
+        """Replaces Flower's description of the run."""
+        self._description = run
 
     def get_node_ids(self) -> list[int]:
         """Returns the node ids of all clients."""
@@ -32,13 +50,42 @@ class NodeList:
             )
         return client_of(node)
 
-    def __getattr__(self, name: str) -> Any:
-        if name.startswith("_"):
-            raise AttributeError(name)
+    def create_message(
+        self,
+        content: RecordDict,
+        message_type: str,
+        dst_node_id: int,
+        group_id: str,
+        ttl: float | None = None,
+    ) -> Message:
+        """Returns a new message."""
+        return Message(content, dst_node_id, message_type, ttl=ttl, group_id=group_id)
+
+    def push_messages(self, messages: Iterable[Message]) -> list[str]:
+        """Sends messages, and returns their ids."""
         raise refused(
-            f"the ServerApp uses grid.{name}, but Windlass does not support messaging clients directly",
-            hint="train with the `start` method that strategies inherit, as in FedAvg().start(grid, ...)",
+            "a Flower app with its own loop or a `server_fn` requires `--mode fedavg`",
+            hint="omit `--mode`, or train with the `start` method that strategies inherit",
         )
+
+    def pull_messages(self, message_ids: Iterable[str]) -> list[Message]:
+        """Returns the replies that have arrived, each only once."""
+        return [reply for reply in map(self._take_reply, message_ids) if reply is not None]
+
+    def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> list[Message]:
+        """Returns all replies, in the order of the messages."""
+        started, ids = time.monotonic(), self.push_messages(messages)
+        replies = [wait_for(functools.partial(self._take_reply, message_id)) for message_id in ids]
+        if timeout is not None and time.monotonic() - started > timeout:
+            warn(
+                "flower-setting",
+                f"the ServerApp's timeout of {timeout:g} s is ignored, so it also gets the late replies",
+                hint="to simulate a client that misses a round, raise an exception in it",
+            )
+        return replies
+
+    def _take_reply(self, message_id: str) -> Message | None:
+        return None
 
 
 class LocalGrid(NodeList):
@@ -49,47 +96,65 @@ class LocalGrid(NodeList):
         self._app = app
         self._states: dict[int, _records.Encoded] = {}
         self._calls = Counter[int]()
-        self.outcomes = TrainingOutcomes()
+        self._ids = itertools.count(1)
+        self._replies: dict[str, Message] = {}
+        # The server of a `server_fn` sends from several threads.
+        self._delivering = threading.RLock()
+        self.outcomes = Outcomes()
 
-    def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> list[Message]:
-        """Returns the clients' replies."""
-        return [self.deliver(message) for message in messages]
+    def push_messages(self, messages: Iterable[Message]) -> list[str]:
+        """Runs the recipients, and returns the ids under which their replies can be pulled."""
+        return [self._push(message) for message in messages]
 
     def deliver(self, message: Message) -> Message:
         """Returns one client's reply."""
-        client, metadata = self.recipient(message), message.metadata
+        client = self.recipient(message)
         # A strategy's messages share their content, and a client may modify it.
-        content = _records.decode(_records.encode(message.content))
-        copy = Message(content, metadata.dst_node_id, metadata.message_type, group_id=metadata.group_id)
-        self._calls[client] += 1
-        before = _records.decode(self._states.get(client, {}))
-        reply, state = self._app.call_client(copy, before, self._calls[client])
-        if state is not None:
-            self._states[client] = _records.encode(state)
-        if metadata.message_type.startswith("train"):
-            self.outcomes.add(reply)
+        copy = _records.decode_instruction(_records.encode_instruction(message), client)
+        _records.set_id(copy, message.metadata.message_id)
+        with self._delivering:
+            self._calls[client] += 1
+            before = _records.decode(self._states.get(client, {}))
+            reply, state = self._app.call_client(copy, before, self._calls[client])
+            if state is not None:
+                self._states[client] = _records.encode(state)
+        self.outcomes.add(reply)
         return reply
 
+    def _push(self, message: Message) -> str:
+        _records.set_id(message, message_id := str(next(self._ids)))
+        self._replies[message_id] = self.deliver(message)
+        return message_id
 
-class TrainingOutcomes:
-    """Notices if no client ever trains successfully, which means a bug in the app rather than dropouts."""
+    def _take_reply(self, message_id: str) -> Message | None:
+        return self._replies.pop(message_id, None)
+
+
+class Outcomes:
+    """Notices if no client ever succeeds, which means a bug in the app rather than dropouts."""
 
     def __init__(self) -> None:
-        self._has_success = False
-        self._first_error: str | None = None
+        # These are by category of message, such as "train" or "query".
+        self._successes: set[str] = set()
+        self._first_errors: dict[str, str] = {}
 
-    def add(self, reply: Message) -> None:
-        """Counts a reply to a train message."""
-        if not reply.has_error():
-            self._has_success = True
-        elif self._first_error is None:
-            self._first_error = str(reply.error.reason)
+    def add(self, reply: Message, category: str | None = None) -> None:
+        """Counts a reply, by default in the category of its message type."""
+        category = category or reply.metadata.message_type.partition(".")[0]
+        if reply.has_error():
+            self._first_errors.setdefault(category, str(reply.error.reason))
+        else:
+            self._successes.add(category)
 
     def failure(self) -> Refused | None:
-        """Returns an error if every reply so far was one."""
-        if self._has_success or self._first_error is None:
+        """Returns an error if every reply to a train message was one, or every reply of any kind."""
+        if "train" in self._first_errors and "train" not in self._successes:
+            reason = self._first_errors["train"]
+        elif self._first_errors and not self._successes:
+            reason = next(iter(self._first_errors.values()))
+        else:
             return None
         return refused(
-            f"every client failed in every round, the first with {self._first_error}",
+            f"every client failed in every round, the first with {reason}",
             hint="fix the ClientApp; the workers' output has the tracebacks",
         )

@@ -48,17 +48,22 @@ def sends_model(instruction: Encoded) -> bool:
     return ["model"] in instruction["content"].values()
 
 
-def encode_instruction(message: Message, model: ArrayRecord) -> Encoded:
+def encode_instruction(message: Message, model: ArrayRecord | None = None) -> Encoded:
     """Returns a strategy's message without its recipient."""
     metadata = message.metadata
     content = encode(message.content, model)
     return {"type": metadata.message_type, "group": metadata.group_id, "content": content}
 
 
-def decode_instruction(encoded: Encoded, client: int, model: ArrayRecord) -> Message:
+def decode_instruction(encoded: Encoded, client: int, model: ArrayRecord | None = None) -> Message:
     """Returns a strategy's message, addressed to this client."""
     content = decode(encoded["content"], model)
     return Message(content, node_of(client), encoded["type"], group_id=encoded["group"])
+
+
+def set_id(message: Message, message_id: str) -> None:
+    """Gives a message the id that its reply refers to. Flower has no setter, so its grids do the same."""
+    vars(message.metadata)["_message_id"] = message_id
 
 
 def encode_reply(reply: Message, keeps_arrays: bool) -> Encoded:
@@ -80,12 +85,15 @@ def encode_rejection(reply: Message) -> Encoded:
 
 def decode_replies(replies: dict[int, Encoded]) -> list[Message]:
     """Returns the replies in client order. A client that the strategy did not select has an empty one."""
-    return [decode_reply(replies[client], client) for client in sorted(replies) if replies[client]]
+    return [
+        decode_reply(reply, Message(RecordDict(), node_of(client), reply["type"]))
+        for client, reply in sorted(replies.items())
+        if reply
+    ]
 
 
-def decode_reply(encoded: Encoded, client: int) -> Message:
-    """Returns the reply of this client."""
-    request = Message(RecordDict(), node_of(client), encoded["type"])
+def decode_reply(encoded: Encoded, request: Message) -> Message:
+    """Returns the reply to this message."""
     if "error" in encoded:
         return Message(Error(*encoded["error"]), reply_to=request)
     return Message(decode(encoded["content"]), reply_to=request)

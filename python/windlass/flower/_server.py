@@ -15,11 +15,11 @@ from .._runtime._launcher import Launcher
 from .._runtime._round_log import oldest_checkpoint_round
 from .._state._layout import Flat
 from .._windlass import WindlassError
-from . import _privacy, _records, _strategy
+from . import _own_loop, _privacy, _records, _strategy
 from ._aggregation import CustomAggregation
 from ._app import App, StartCall
 from ._evaluator import model_digest
-from ._grid import NodeList, TrainingOutcomes
+from ._grid import NodeList, Outcomes
 from ._journal import Journal, Phase, wait_for
 from ._model import Model
 from ._worker import Worker
@@ -28,10 +28,16 @@ T = TypeVar("T")
 
 
 def run(app: App, connection: Launcher) -> None:
-    """Runs the ServerApp in this thread, and this rank's clients in another once the strategy starts."""
-    thread = _WorkerThread()
+    """Runs the ServerApp in this thread, and this rank's clients in another once the strategy starts.
+
+    A ServerApp that sends messages before that has its own loop, and needs only the grid.
+    """
+    thread, grid = _WorkerThread(), _own_loop.WorkerGrid(app, connection)
 
     def start(*args: Any, **kwargs: Any) -> Result:
+        if grid.has_own_loop:
+            return _strategy.start_in_flower(app.clients, *args, **kwargs)
+        grid.reject_messages()
         call = StartCall(*args, **kwargs)
         if thread.ident is not None:
             raise refused(
@@ -43,7 +49,8 @@ def run(app: App, connection: Launcher) -> None:
         return _Rounds(app, connection, call, thread).run()
 
     try:
-        app.run_server(NodeList(app.clients), start)
+        with grid:
+            app.run_server(grid, start)
         if thread.is_alive():
             raise refused(
                 "the ServerApp caught an exception from its strategy, and returned before the last round",
@@ -112,7 +119,7 @@ class _Rounds:
         self._arrays = call.initial_arrays
         # The global model as the servers have it. The app may modify `_arrays`.
         self._unmodified = _records.copy_arrays(self._arrays)
-        self._result, self._outcomes = Result(), TrainingOutcomes()
+        self._result, self._outcomes = Result(), Outcomes()
         _strategy.limit_minimum_nodes(call.strategy, app.clients)
         self._custom: CustomAggregation | None = None
         if _strategy.has_custom_aggregation(call.strategy):
@@ -353,7 +360,7 @@ class _Rounds:
             return
         messages, metrics = _records.decode_replies(record["train"]), record.get("aggregated")
         for message in messages:
-            self._outcomes.add(message)
+            self._outcomes.add(message, "train")
         if self._custom is None:
             # Flower validates the replies and aggregates their metrics. Their arrays are empty.
             _, metrics = FedAvg.aggregate_train(self._strategy, round_, messages)

@@ -6,9 +6,12 @@ import random
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from flwr.serverapp.strategy import FedAdagrad, FedAdam, FedAvg, FedAvgM, FedYogi
+from flwr.serverapp.strategy import FedAdagrad, FedAdam, FedAvg, FedAvgM, FedYogi, Result, Strategy
 
 from .._errors import warn
+
+# `App.run_server` replaces this method.
+_FLOWER_START = Strategy.start
 
 
 class ServerOptimizer(NamedTuple):
@@ -71,6 +74,12 @@ def limit_minimum_nodes(strategy: Any, clients: int) -> None:
                 hint=f"pass `--clients {minimum}` to simulate more clients",
             )
             setattr(strategy, name, clients)
+
+
+def start_in_flower(clients: int, strategy: Strategy, *args: Any, **kwargs: Any) -> Result:
+    """Runs Flower's own loop over the rounds, in which the servers have no part."""
+    limit_minimum_nodes(strategy, clients)
+    return _FLOWER_START(strategy, *args, **kwargs)
 
 
 @contextlib.contextmanager

@@ -15,7 +15,7 @@ from .._runtime._launcher import Launcher
 from .._state import _tree
 from .._state._layout import Flat
 from .._windlass import RunEnded
-from . import _records
+from . import _own_loop, _records
 from ._app import App
 from ._journal import Journal, Phase, wait_for
 from ._locks import Lock, Locks
@@ -37,14 +37,17 @@ def run(app: App, connection: Launcher) -> None:
         if time.monotonic() - started > _DECLARATION_WARNING_SECONDS:
             warn(
                 "flower-waiting",
-                f"still waiting for the ServerApp to start its strategy, and to write to {journal.directory}",
+                f"still waiting for the ServerApp to start training, and to write to {journal.directory}",
                 hint="if the workers are on several nodes, they must share the run directory",
             )
         # Without a plan, a declaration may be left from a launch that failed.
         return journal.declaration() if (connection.directory / PLAN_FILE).exists() else None
 
     declared = wait_for(declaration)
-    Worker(app, connection, declared, np.zeros(declared["size"], np.float32)).run()
+    if declared == _own_loop.DECLARATION:
+        _own_loop.serve(app, connection)
+    else:
+        Worker(app, connection, declared, np.zeros(declared["size"], np.float32)).run()
 
 
 class Worker:
