@@ -287,7 +287,8 @@ def test_three_servers_start_save_and_resume_without_shared_storage(network):
     ranks = join(network, f"--servers 3 {PYTHON}")
     ranks[0].until(lambda: "training\n" in ranks[0].output)
     ranks[0].terminate()
-    assert "saved in checkpoint" in [rank.finish(None) for rank in ranks][0].stderr
+    assert "to resume" in [rank.finish(None) for rank in ranks][0].stderr
+    assert "saved in checkpoint" in (network.vms[0].home / "run/logs/server-0.log").read_text()
     network.vms[0].start("windlass", "checkpoint", "verify", "run").finish()
     assert not [file for vm in network.vms[1:] for file in vm.home.rglob("shard-*")]
     (network.vms[0].home / "slow").unlink()

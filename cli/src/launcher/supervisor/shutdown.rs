@@ -119,6 +119,12 @@ impl Supervisor {
     /// Waits for the other processes and for pending evaluations, after server 0 has completed the run.
     pub(super) async fn finish(&mut self, interrupts: &mut Interrupts) -> Outcome<()> {
         self.is_over = true;
+        // A script may have failed after training, but before any status showed that.
+        for (_, exited) in std::mem::take(&mut self.unexplained) {
+            if self.processes.script.is_some() && !was_lost_at_end(self.processes.directory(), exited.role) {
+                self.on_exit(exited, true)?;
+            }
+        }
         self.progress.set_activity("evaluating the final model");
         let is_script = self.processes.script.is_some();
         if is_script {
