@@ -5,13 +5,22 @@ Run it as a single process, with federated averaging (FedAvg), or with buffered 
     python examples/federated/train.py
     windlass train --workers 2 --mode fedavg -- python examples/federated/train.py
     windlass train --workers 2 --mode fedbuff -- python examples/federated/train.py
+
+docs/guides/federated.md takes this script from a comparison to a study.
 """
+
+import argparse
 
 import numpy as np
 
 import windlass
 
-CLIENTS, CLASSES, FEATURES = 10, 10, 32
+parser = argparse.ArgumentParser()
+parser.add_argument("--clients", type=int, default=10, choices=range(1, 11))
+parser.add_argument("--lr", type=float, default=0.1)
+args = parser.parse_args()
+
+CLASSES, FEATURES = 10, 32
 CENTERS = np.random.default_rng(0).normal(0, 0.75, (CLASSES, FEATURES))
 
 
@@ -34,26 +43,29 @@ def fit(parameters: list[np.ndarray], config: dict[str, int]) -> tuple[list[np.n
     """Trains one client for one round, starting from the global parameters."""
     # In a real federation, this is where a client loads its private data.
     client = config["client"]
-    x, y = sample([client, (client + 1) % CLASSES], count=200, seed=100 + client)
+    classes = [
+        c for first in (client, client + 1) for c in range(first % args.clients, CLASSES, args.clients)
+    ]
+    x, y = sample(classes, count=200, seed=100 + client)
     weight, bias = parameters
     for _ in range(5):
         probabilities = predict([weight, bias], x)
         error = (probabilities - np.eye(CLASSES)[y]) / len(y)
-        weight, bias = weight - 0.1 * x.T @ error, bias - 0.1 * error.sum(axis=0)
+        weight, bias = weight - args.lr * x.T @ error, bias - args.lr * error.sum(axis=0)
     loss = -np.log(probabilities[np.arange(len(y)), y]).mean()
     # The number of examples is the client's weight in the average.
     return [weight, bias], len(y), {"loss": loss}
 
 
 def evaluate(parameters: list[np.ndarray]) -> dict[str, float]:
-    """Evaluates the global model on all classes. A separate process calls this during training."""
+    """Evaluates the global model on all classes. In a study, each site would use its own test data."""
     x, y = sample(list(range(CLASSES)), count=2000, seed=1)
     return {"accuracy": (predict(parameters, x).argmax(axis=1) == y).mean()}
 
 
 # Windlass assigns the clients to the workers, which call fit() once per client and round.
 initial = [np.zeros((FEATURES, CLASSES)), np.zeros(CLASSES)]
-final = windlass.train_clients(fit, initial, clients=CLIENTS, rounds=20, evaluate=evaluate)
+final = windlass.train_clients(fit, initial, clients=args.clients, rounds=20, evaluate=evaluate)
 
 if windlass.rank() == 0:
     print(f"final accuracy: {evaluate(final)['accuracy']:.3f}")

@@ -306,6 +306,11 @@ impl Client {
         if let Mode::Fedavg(fedavg) = &self.plan.mode { Some(fedavg.cohort) } else { None }
     }
 
+    /// Whether the run has no planned length, and ends when its scripts do.
+    fn is_open(&self) -> bool {
+        self.plan.is_open()
+    }
+
     /// The federated clients that are assigned to this worker.
     fn assigned(&self, py: Python<'_>) -> PyResult<Vec<u32>> {
         self.call(py, |joined| Ok(joined.client.assigned().iter().map(|id| id.0).collect()))

@@ -69,7 +69,7 @@ def join(
             `Run.push` with gradients. Without it, update the arrays yourself and call `Run.share`.
         evaluate: A function that takes the list of arrays and returns an accuracy or a dict of metrics.
             A separate process calls it during training.
-        validate: In fedavg and fedbuff, a function that takes the list of arrays and returns its metrics on
+        validate: In federated modes, a function that takes the list of arrays and returns its metrics on
             this worker's held-out data, together with the number of examples: `{"accuracy": 0.9}, 500`. It is
             called on every global model before local training, and on the final one.
         local: In federated modes, the names of the arrays that stay with this worker, such as

@@ -1,6 +1,7 @@
 """Runs the rule of `--aggregate FILE:NAME` for server 0, whose side is `ps/src/aggregator/rule`."""
 
 import contextlib
+import functools
 import importlib
 import inspect
 import io
@@ -13,11 +14,12 @@ import traceback
 from collections.abc import Mapping
 from pathlib import Path
 from types import ModuleType
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
-from ._errors import refused
+from ._errors import note, refused
 from ._runtime import _watchdog
 from ._runtime._sources import record_user_modules
 from ._state import _attributes, _tree
@@ -25,7 +27,19 @@ from ._state._update import NamedArrays, Update
 from ._windlass import WindlassError
 
 _GRACE_SECONDS = 1.0
+# A mean can leave the range of its terms by about this fraction of their size, through rounding.
+_ROUNDING = 1e-5
 _RESULT_HINT = "return a dict with the names and shapes of `model`, or None to abandon the round"
+
+
+class _Request(NamedTuple):
+    """One round."""
+
+    model: NamedArrays
+    updates: list[Update]
+    saved: bytes
+    # For each statistic, the lowest and the highest values of the clients.
+    ranges: dict[str, tuple[NDArray[Any], NDArray[Any]]]
 
 
 class _Rule:
@@ -86,8 +100,8 @@ def main() -> None:
         rule = _Rule(sys.argv.pop())
         reply()
         while (request := _receive(requests)) is not None:
-            result, state = rule(*request)
-            gradient = [] if result is None else _pseudo_gradient(request[0], result)
+            result, state = rule(request.model, request.updates, request.saved)
+            gradient = [] if result is None else _pseudo_gradient(request, result)
             reply(state, *gradient, state_bytes=len(state), has_gradient=result is not None)
             del request, result, gradient
     except WindlassError as error:
@@ -111,8 +125,8 @@ def _load(file: Path) -> ModuleType:
     return module
 
 
-def _receive(requests: io.BufferedReader) -> tuple[NamedArrays, list[Update], bytes] | None:
-    """Returns the next round's model, updates and saved state, or None if the server has disconnected."""
+def _receive(requests: io.BufferedReader) -> _Request | None:
+    """Returns the next round, or None if the server has disconnected."""
 
     def read(count: int) -> bytearray:
         buffer = bytearray(count)
@@ -136,11 +150,16 @@ def _receive(requests: io.BufferedReader) -> tuple[NamedArrays, list[Update], by
             )
     except (EOFError, ConnectionError, json.JSONDecodeError):
         return None
-    return model, updates, saved
+    ranges = {}
+    for name in header["statistics"]:
+        values = [model[name] - update.delta[name] for update in updates]
+        ranges[name] = functools.reduce(np.minimum, values), functools.reduce(np.maximum, values)
+    return _Request(model, updates, saved, ranges)
 
 
-def _pseudo_gradient(model: NamedArrays, result: Any) -> list[memoryview]:
+def _pseudo_gradient(request: _Request, result: Any) -> list[memoryview]:
     """Checks a rule's result, and returns the bytes of the model minus that result."""
+    model = request.model
     if not isinstance(result, Mapping):
         raise refused(f"it returned a {type(result).__name__}", hint=_RESULT_HINT)
     if different := sorted(map(str, model.keys() ^ result.keys())):
@@ -157,8 +176,22 @@ def _pseudo_gradient(model: NamedArrays, result: Any) -> list[memoryview]:
             raise refused(
                 f"its `{name}` contains NaN or infinity", hint="return None to abandon such a round"
             )
+        if name in request.ranges and difference.any():
+            _keep_in_range(difference, before, *request.ranges[name])
         gradient.append(_tree.bytes_of(difference))
     return gradient
+
+
+def _keep_in_range(
+    difference: NDArray[Any], before: NDArray[Any], lowest: NDArray[Any], highest: NDArray[Any]
+) -> None:
+    """Keeps a statistic from overshooting, as under momentum. A mean or a median is unaffected."""
+    after = before - difference
+    nearest = np.clip(after, lowest, highest)
+    is_outside = abs(after - nearest) > _ROUNDING * np.maximum(abs(before), abs(nearest))
+    if is_outside.any():
+        np.copyto(difference, before - nearest, where=is_outside)
+        note("the rule has moved a buffer beyond the values of all clients, so it is kept within their range")
 
 
 if __name__ == "__main__":

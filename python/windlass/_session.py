@@ -6,7 +6,7 @@ import os
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from ._errors import if_script_joins, refused, warn
 from ._runtime import _agreement, _exit, _opacus, _partition
@@ -100,6 +100,11 @@ class Session:
 session = Session()
 
 
+class _Callbacks(NamedTuple):
+    evaluate: Callable[[], Any] | None
+    validate: Callable[[], Any] | None
+
+
 def begin(
     replica: Replica,
     share: str,
@@ -142,9 +147,9 @@ def begin(
         warn(
             "ignored-argument",
             "evaluate= has no effect in a study",
-            hint="pass validate= to evaluate each global model at the site",
+            hint="pass validate= instead, which also works in a rehearsal and in a comparison",
         )
-    if validate is not None and link.mode not in ("fedavg", "fedbuff"):
+    if validate is not None and not link.is_federated:
         validate = None
         warn(
             "ignored-argument",
@@ -158,7 +163,7 @@ def begin(
         previous.finish()
     with replica.caching_reads():
         strategy = session.latest = _next_strategy(
-            link, replica, share, examples, evaluate, optimizer, resume
+            link, replica, share, examples, _Callbacks(evaluate, validate), optimizer, resume
         )
         strategy.epoch_examples, strategy.validate = own_examples, validate
         strategy.begin()
@@ -193,7 +198,7 @@ def _next_strategy(
     replica: Replica,
     share: str,
     examples: int,
-    evaluate: Callable[[], Any] | None,
+    callbacks: _Callbacks,
     optimizer: ServerOptimizer | None,
     resume: bool,
 ) -> Strategy:
@@ -203,7 +208,7 @@ def _next_strategy(
     if link.has_client_privacy:
         kind = PrivateSite if link.is_site else PrivateWorker
     if (connection := session.connection) is None:
-        connection, starting_digest = _connect(link, replica, share, examples, evaluate, optimizer)
+        connection, starting_digest = _connect(link, replica, share, examples, callbacks, optimizer)
         session.connection = connection
         kind.load_restart_point(connection, starting_digest, resume)
     elif (share, optimizer) != (connection.share, connection.optimizer):
@@ -226,7 +231,7 @@ def _connect(
     replica: Replica,
     share: str,
     examples: int,
-    evaluate: Callable[[], Any] | None,
+    callbacks: _Callbacks,
     optimizer: ServerOptimizer | None,
 ) -> tuple[Connection, str]:
     """Also returns the digest of the weights that the script has started with."""
@@ -237,7 +242,7 @@ def _connect(
         _load_initial_model(link, replica, variables, Path(link.init_from))
         untrained = untrained and variables.digests(replica)[1]
     if link.is_evaluator:
-        _serve_evaluations(link, replica, variables, evaluate)
+        _serve_evaluations(link, replica, variables, callbacks.evaluate)
     state = {"tensors": variables.remainder(replica), "init_from": link.init_from, "digest": starting_digest}
     final_state = link.directory / FINAL_STATE_FILE
     if link.extends and final_state.exists():
@@ -245,7 +250,8 @@ def _connect(
     initial_tables = "a model file" if link.init_from else replica.tables.digest()
     if replica.tables:
         state["tables"] = initial_tables
-    options: dict[str, Any] = {"share": share, "examples": examples, "evaluates": evaluate is not None}
+    options: dict[str, Any] = {"share": share, "examples": examples}
+    options |= {"evaluates": callbacks.evaluate is not None, "validates": callbacks.validate is not None}
     options["host_bytes"] = replica.host_bytes(runs_optimizer=share != "gradients")._asdict()
     if optimizer is not None:
         options["optimizer"] = optimizer.spec

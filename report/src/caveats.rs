@@ -225,6 +225,21 @@ impl CaveatChecker<'_> {
                     row.label
                 ));
             }
+            if let undone @ 1.. = total(|run| if run.privacy.is_some() { 0 } else { run.rounds_undone }) {
+                warnings.push(format!(
+                    "{} lost {} to failures, and continued from an earlier model. [lost-rounds]",
+                    row.label,
+                    pluralize(undone, "round")
+                ));
+            }
+            if let missing @ 1.. = total(|run| run.rounds_missing) {
+                let done = total(|run| run.rounds);
+                warnings.push(format!(
+                    "{} ended after {done} of {} planned rounds. [lost-rounds]",
+                    row.label,
+                    done + missing
+                ));
+            }
             let absent = row.completed_runs().into_iter().flat_map(|run| run.absent_workers.iter().flatten());
             let absent = BTreeSet::from_iter(absent);
             if !absent.is_empty() {

@@ -305,6 +305,10 @@ pub struct RunResult {
     pub rounds: u64,
     /// The number of rounds that ended without a quorum and left the model unchanged.
     pub rounds_abandoned: u64,
+    /// The number of rounds whose result a rollback has discarded.
+    pub rounds_undone: u64,
+    /// The number of planned rounds that a completed run lacks, unless it has reached its target.
+    pub rounds_missing: u64,
     /// The workers that never had a push applied, or `None` if that was not recorded.
     pub absent_workers: Option<Vec<u64>>,
     /// Whether the clock started before the workers had loaded their data, as in earlier versions.

@@ -75,7 +75,7 @@ pytorch_version_tests() {
     done
 }
 
-# upgrade_from COMMIT: installs that release and the current build side by side, and runs the release's study.sh.
+# upgrade_from COMMIT: installs that release and the current build side by side, and runs study.sh.
 upgrade_from() {
     local source="$target/$1/source" environment
     for environment in "$1" upgraded; do
@@ -87,13 +87,17 @@ upgrade_from() {
     git archive "$1" | tar -x -C "$source"
     (
         cd "$source" || exit
-        # This profile of the release is the quickest to build.
-        cargo build --locked --profile simulation --target-dir target -p windlass -p windlass-python
-        WINDLASS_BIN="$source/target/simulation" install_wheel "$1"
+        # These are the releases' quickest builds.
+        local profile=dev directory=debug
+        if [ "$1" = 6527de78 ]; then profile=simulation directory=simulation; fi
+        cargo build --locked --profile "$profile" --target-dir target -p windlass -p windlass-python
+        WINDLASS_BIN="$source/target/$directory" install_wheel "$1"
     )
-    bash "tests/released/$1/study.sh" "$target/$1/bin" "$target/upgraded/bin"
+    bash tests/released/6527de78/study.sh "$target/$1/bin" "$target/upgraded/bin"
 }
 
 upgrade_tests() {
-    if needs "upgrade: from 6527de78" "$programs_step"; then step "upgrade: from 6527de78" upgrade_from 6527de78; fi
+    local release
+    needs "upgrade: all releases" "$programs_step" || return 0
+    for release in 6527de78 f2d4cbfb; do step "upgrade: from $release" upgrade_from "$release"; done
 }

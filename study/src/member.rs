@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep, timeout};
 use windlass_common::plan::Plan;
 use windlass_common::wire::{
     Body, HEADER_BYTES_MAX, ModelChoice, RegistryMessage, RunResult, RunState, SetupAnswer, SetupCall,
-    SiteActivity, Validation,
+    SiteActivity, SumReply, Validation,
 };
 use windlass_transport::tunnel::{SCHEME, retry_delay};
 use windlass_transport::{FrameReceiver, Identity, Priority, PrivateKey};
@@ -199,11 +199,17 @@ impl Member {
         &mut self,
         index: usize,
         call: Option<SetupCall>,
+        reply: Option<SumReply>,
         activity: SiteActivity,
     ) -> Result<SetupAnswer, StudyError> {
         self.enroll_if_due().await?;
-        let request =
-            RegistryMessage::Setup { run: self.state.run.clone(), index: index as u32, call, activity };
+        let request = RegistryMessage::Setup {
+            run: self.state.run.clone(),
+            index: index as u32,
+            call,
+            reply,
+            activity,
+        };
         match self.request(request).await?.0 {
             RegistryMessage::SetupResult(answer)
                 if answer.agreed.iter().all(|call| call.check(index).is_ok()) =>

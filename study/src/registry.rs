@@ -21,6 +21,8 @@ use crate::{now_s, short_fingerprint};
 
 /// The longest request other than a mean, which has the metrics of two models.
 const REQUEST_BYTES_MAX: usize = 8192;
+/// Each element of a mean takes 8 bytes in its call, and 32 more in a masked upload.
+const MEAN_BYTES_MAX: usize = 40 * SETUP_ELEMENTS_MAX;
 /// How long a peer may take to send a request, or pause in the middle of a response.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 /// How long a poll waits for the run to complete.
@@ -30,7 +32,7 @@ pub(crate) const PIECE_BYTES: usize = 1 << 20;
 
 /// Serves one request after another, until the connection ends.
 pub(crate) async fn serve(connection: &Connection, shared: &Arc<Shared>) {
-    let mean_bytes = if matches!(connection.peer(), Role::Worker(_)) { 8 * SETUP_ELEMENTS_MAX } else { 0 };
+    let mean_bytes = if matches!(connection.peer(), Role::Worker(_)) { MEAN_BYTES_MAX } else { 0 };
     while let Ok((mut sender, mut receiver)) = connection.accept_stream().await {
         sender.set_stall_timeout(PATIENCE);
         let Ok(Some(request)) =
@@ -85,8 +87,9 @@ async fn respond(
         (Body::Registry(RegistryMessage::Setup { run, .. }), Role::Worker(site)) if run != shared.run => {
             Ok(state(site))
         }
-        (Body::Registry(RegistryMessage::Setup { index, call, activity, .. }), Role::Worker(site)) => {
+        (Body::Registry(RegistryMessage::Setup { index, call, reply, activity, .. }), Role::Worker(site)) => {
             shared.set_activity(site, activity);
+            reply.into_iter().for_each(|reply| shared.setup.receive(site, reply));
             shared.setup.answer(site, index as usize, call).await.map(|mut answer| {
                 // A run can be ended before its first round, and then no further calls follow.
                 answer.agreed = answer.agreed.or(offer.is_some().then_some(SetupCall::Train));

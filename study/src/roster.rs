@@ -189,7 +189,7 @@ impl Roster {
     }
 
     /// What the coordinator needs to know: the latest invitation of each site and combiner.
-    pub(crate) fn sites(&self, activity_of: impl Fn(WorkerId) -> SiteActivity) -> Vec<Site> {
+    pub fn sites(&self, activity_of: impl Fn(WorkerId) -> SiteActivity) -> Vec<Site> {
         let site = |invitee: &Invitee| {
             let kind = match (invitee.kind, &invitee.enrollment) {
                 _ if invitee.is_revoked && self.is_superseded(invitee) => return None,

@@ -5,13 +5,13 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use windlass_common::ids::WorkerId;
-use windlass_common::wire::{SetupAnswer, SetupCall, Site};
+use windlass_common::wire::{SetupAnswer, SetupCall, Site, SumReply, SumRequest, SumStep};
 
 use crate::error::StudyError;
 use crate::files;
@@ -51,6 +51,8 @@ pub enum SetupProgress {
     Waiting {
         /// Describes where each member is.
         places: String,
+        /// The names of the members that have made no call.
+        missing: Vec<String>,
         /// The time since the latest of the calls.
         waited: Duration,
     },
@@ -58,14 +60,22 @@ pub enum SetupProgress {
     Ready {
         /// The result over the members whose calls match.
         result: SetupCall,
-        /// The names of those that have contributed data.
-        contributors: Vec<String>,
+        /// Those that have contributed data.
+        contributors: Vec<Site>,
     },
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct State {
     agreed: Vec<SetupCall>,
+    /// The sites of the open call's masked sum, once they have been asked to unmask it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    released: Vec<WorkerId>,
+    /// The requests of that sum's current step that have no reply yet.
+    #[serde(skip)]
+    requests: BTreeMap<WorkerId, SumRequest>,
+    #[serde(skip)]
+    replies: BTreeMap<WorkerId, Vec<u8>>,
     #[serde(skip)]
     callers: BTreeMap<WorkerId, Caller>,
 }
@@ -102,6 +112,16 @@ impl SetupPool {
         (agreed.last() != Some(&SetupCall::Train)).then_some(agreed.len())
     }
 
+    /// The results so far.
+    pub fn agreed(&self) -> Vec<SetupCall> {
+        self.state.borrow().agreed.clone()
+    }
+
+    /// The only sites over which the open call may be summed, if a sum over them has been released and then lost.
+    pub fn released(&self) -> Vec<WorkerId> {
+        self.state.borrow().released.clone()
+    }
+
     /// Resolves at the next request of a member after this call.
     pub fn changed(&self) -> impl Future<Output = ()> + use<> {
         let mut state = self.state.subscribe();
@@ -126,10 +146,10 @@ impl SetupPool {
         if group.iter().filter(|(_, call, at)| is_urgent(call, *at)).count() >= rule.quorum
             && let Some(result) = SetupCall::pooled(&Vec::from_iter(group.iter().map(|(_, call, _)| *call)))
         {
-            let with_data = group.iter().filter(|(_, call, _)| **call != call.withheld());
+            let with_data = group.iter().filter(|(_, call, _)| call.contributes());
             return SetupProgress::Ready {
                 result,
-                contributors: with_data.map(|(site, ..)| site.name.clone()).collect(),
+                contributors: with_data.map(|&&(site, ..)| site.clone()).collect(),
             };
         }
         if !calls.iter().any(|(_, call, _)| is_mean(call)) {
@@ -141,6 +161,7 @@ impl SetupPool {
         };
         SetupProgress::Waiting {
             places: Vec::from_iter(members().map(place)).join("; "),
+            missing: members().filter(|site| call_of(site).is_none()).map(|site| site.name.clone()).collect(),
             waited: calls.iter().map(|(.., at)| at.elapsed()).min().unwrap_or_default(),
         }
     }
@@ -155,12 +176,9 @@ impl SetupPool {
             *weight = f64::from(*weight > 0.0);
         }
         let agreed = Vec::from_iter(self.state.borrow().agreed.iter().chain([&result]).cloned());
-        let text = toml::to_string(&State { agreed, ..State::default() });
-        files::write_private(
-            &self.file,
-            &text.map_err(|error| StudyError::invalid(&self.file)(error.to_string()))?,
-        )?;
+        self.save(&State { agreed, ..State::default() })?;
         self.state.send_modify(|state| {
+            state.released.clear();
             for caller in state.callers.values_mut() {
                 caller.is_left_behind = match caller.call.take() {
                     Some((call, _)) => !call.matches(&result),
@@ -170,6 +188,44 @@ impl SetupPool {
             state.agreed.push(result);
         });
         Ok(())
+    }
+
+    /// Durably records that the open call's sum over these sites is about to be unmasked.
+    pub(crate) fn release(&self, sites: &[WorkerId]) -> Result<(), StudyError> {
+        self.save(&State { agreed: self.agreed(), released: sites.to_vec(), ..State::default() })?;
+        self.state.send_modify(|state| state.released = sites.to_vec());
+        Ok(())
+    }
+
+    /// Gives each site its step of a masked sum when it next asks, and returns the replies that arrive in time.
+    pub(crate) async fn exchange(
+        &self,
+        steps: impl Iterator<Item = (WorkerId, SumStep)>,
+        patience: Duration,
+    ) -> BTreeMap<WorkerId, Vec<u8>> {
+        let id = UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as u64;
+        let requests = steps.map(|(site, step)| (site, SumRequest { id, step })).collect();
+        self.state.send_modify(|state| (state.requests, state.replies) = (requests, BTreeMap::new()));
+        let _ = timeout(patience, self.state.subscribe().wait_for(|state| state.requests.is_empty())).await;
+        let mut replies = BTreeMap::new();
+        self.state.send_modify(|state| {
+            // A silent site counts toward another attempt only once it has repeated its call.
+            for site in std::mem::take(&mut state.requests).into_keys() {
+                state.callers.entry(site).or_default().call = None;
+            }
+            replies.append(&mut state.replies);
+        });
+        replies
+    }
+
+    /// Records a site's reply, unless it is a repetition or comes too late.
+    pub(crate) fn receive(&self, site: WorkerId, reply: SumReply) {
+        self.state.send_modify(|state| {
+            if state.requests.get(&site).is_some_and(|request| request.id == reply.id) {
+                state.requests.remove(&site);
+                state.replies.insert(site, reply.message);
+            }
+        });
     }
 
     /// Records a member's call, or that it has none yet, and answers with the result at this position.
@@ -189,8 +245,8 @@ impl SetupPool {
             (caller.index, caller.heard_at) = (index, Some(now));
         });
         if call.is_some() {
-            let _ = timeout(RESULT_WAIT, self.state.subscribe().wait_for(|state| index < state.agreed.len()))
-                .await;
+            let has_news = |state: &State| index < state.agreed.len() || state.requests.contains_key(&member);
+            let _ = timeout(RESULT_WAIT, self.state.subscribe().wait_for(has_news)).await;
         }
         let state = self.state.borrow();
         let mut others = state.callers.values().filter_map(|caller| caller.call.as_ref());
@@ -198,7 +254,14 @@ impl SetupPool {
         Ok(SetupAnswer {
             agreed: state.agreed.get(index).cloned(),
             rival: rival.map(|(call, _)| call.withheld()),
+            request: state.requests.get(&member).filter(|_| index == state.agreed.len()).cloned(),
         })
+    }
+
+    fn save(&self, state: &State) -> Result<(), StudyError> {
+        let text =
+            toml::to_string(state).map_err(|error| StudyError::invalid(&self.file)(error.to_string()))?;
+        files::write_private(&self.file, &text)
     }
 
     /// Whether a member is on its way to the open call. After a restart of the server, any of them may be.

@@ -1,6 +1,7 @@
 """Custom aggregation rules: `--aggregate FILE:NAME`."""
 
 import json
+import re
 import runpy
 import shutil
 import signal
@@ -15,7 +16,7 @@ from test_orphans import PRELUDE, is_alive
 from workspace import requires, until
 
 from windlass import Refused
-from windlass._rule import _pseudo_gradient, _Rule
+from windlass._rule import _pseudo_gradient, _Request, _Rule
 from windlass._state import _attributes
 from windlass._state._update import Update
 
@@ -158,7 +159,43 @@ def test_a_mistake_is_rejected(windlass, flags, code, message):
 )
 def test_a_wrong_result_is_rejected(result, message):
     with pytest.raises(Refused, match=message):
-        _pseudo_gradient({"w": np.zeros(2, np.float32)}, result)
+        _pseudo_gradient(_Request({"w": np.zeros(2, np.float32)}, [], b"", {}), result)
+
+
+@pytest.mark.parametrize(
+    "combine", [np.median, np.mean, lambda values, _: values[2]], ids=["median", "mean", "selection"]
+)
+def test_bounding_statistics_leaves_a_robust_rule_bitwise_identical(combine, capsys):
+    rng = np.random.default_rng(0)
+    before, common = rng.normal(0, [[1000], [60]], (2, 500)).astype(np.float32)
+    for values in np.stack([common] * 7), np.stack([common, common + 1, common - 1, 1e6 * common]):
+        free, bounded = (
+            bytes(
+                *_pseudo_gradient(_Request({"mean": before}, [], b"", ranges), {"mean": combine(values, 0)})
+            )
+            for ranges in ({}, {"mean": (values.min(0), values.max(0))})
+        )
+        assert free == bounded and not capsys.readouterr().err
+
+
+COUNTER = """
+import numpy as np, windlass
+windlass.train_clients(lambda *_: ([[60], [60]], 1, {}), [np.zeros(1), np.zeros(1, int)], clients=2, rounds=1)
+"""
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(("plan_format", "expected"), [(12, 60), (11, 90)])
+def test_momentum_moves_a_statistic_only_in_a_run_that_began_that_way(workspace, plan_format, expected):
+    workspace.write(MOMENTUM, "rules.py")
+    rule, plan = "--aggregate rules.py:momentum", workspace.path / "run/plan.toml"
+    workspace.train(COUNTER, f"--mode fedavg --workers 1 {rule}")
+    plan.write_text(re.sub(r"format = \d+", f"format = {plan_format}", plan.read_text()))
+    done = workspace.run(
+        *f"windlass train --resume run --rounds 3 {rule} --".split(), *workspace.write(COUNTER)
+    )
+    assert (workspace.model()["parameter0"], workspace.model()["parameter1"]) == (90, expected)
+    assert ("within their range" in done.stdout + done.stderr) == (expected == 60)
 
 
 @pytest.mark.ci

@@ -272,7 +272,7 @@ def test_an_attempt_with_too_few_sites_is_repeated_after_a_restart(study):
 def test_built_in_sites_get_the_model_of_a_plain_study(workspace, flags):
     for name, secure in [("plain", []), ("secure", [SECURE])]:
         study = Study(workspace, name)
-        server = serve_built_in(study, " ".join(["--sites 3 --scale none --clip-norm 0.01", flags, *secure]))
+        server = serve_built_in(study, " ".join(["--sites 3 --clip-norm 0.01", flags, *secure]))
         study.invite(*(f"{name}{site}" for site in range(3)))
         finish(*(study.join(f"{name}{n}", "--data", f"data{n}", *secure) for n in range(3)), server)
     assert len(released(study)) == 3
@@ -373,10 +373,31 @@ def test_the_client_refuses_other_ways_to_send_parameters(study, call):
     assert "may not send" not in server.output
 
 
-def test_a_site_does_not_send_its_value_for_a_mean(study):
-    study.start([0, 1, 2], f"{SECURE} --rounds 1")
-    script = study.workspace.write("import windlass; windlass.mean(3.0, weight=100)")
-    assert "does not cover windlass.mean()" in study.join("s0", "--", *script).finish(2).stderr
+POOLING = """
+import sys, time, numpy as np, windlass
+site, rows = map(int, sys.argv[1:])
+print("mean", windlass.mean(np.random.default_rng(site).random(400), weight=rows)[0])
+time.sleep(600)
+"""
+
+
+@on_linux
+@pytest.mark.ci
+@pytest.mark.parametrize(("flags", "is_exposed"), [(SECURE, False), ("", True)])
+def test_the_server_never_has_the_value_of_a_site_for_a_mean(study, flags, is_exposed):
+    server, script = study.start(range(3), f"{flags} --rounds 1"), study.workspace.write(POOLING)
+    study.join("s0", "--", *script, 0, 10)
+    server.until(lambda: "s0 is at windlass.mean()" in server.output)
+    value = np.random.default_rng(0).random(400)[200:202].tobytes()
+    assert any(value in place for place in writable_memory(server)) == is_exposed
+
+
+@pytest.mark.ci
+def test_two_sites_with_data_are_too_few_for_a_masked_mean(study):
+    server, script = study.start(range(3), f"{SECURE} --rounds 1"), study.workspace.write(POOLING)
+    first, *_ = [study.join(f"s{site}", "--", *script, site, rows) for site, rows in enumerate([10, 10, 1])]
+    first.until(lambda: f"mean {np.random.default_rng(0).random()}" in first.output)
+    server.until(lambda: "[unpooled-mean]" in server.output)
 
 
 @pytest.mark.parametrize(
@@ -389,7 +410,6 @@ def test_a_site_does_not_send_its_value_for_a_mean(study):
         ("--sites 3 --scale none --mode fedbuff", "requires `--mode fedavg`"),
         ("--sites 3 --scale none --norm-max 1.5", "factor of 2"),
         ("--sites 3 --scale none --dp-clip 1e-8 --dp-noise 1", "raise `--dp-clip`"),
-        ("--sites 3", "use `--scale none`"),
     ],
 )
 def test_what_the_masks_do_not_cover_is_rejected(study, flags, message):

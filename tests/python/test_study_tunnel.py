@@ -193,7 +193,7 @@ def test_a_web_certificate_satisfies_ordinary_tls_clients_and_can_be_renewed(stu
 
 def start_nginx(workspace, address, upstream):
     """Runs the guide's configuration, with other addresses and another directory for the certificate."""
-    guide = (ROOT / "docs/guides/firewalls-and-proxies.md").read_text()
+    guide = (ROOT / "docs/guides/sites.md").read_text()
     recipe = guide.split("```nginx\n")[1].split("```")[0]
     for shown, used in [
         ("listen 443", f"listen {address}"),

@@ -39,6 +39,8 @@ pub(crate) struct FederatedFlags {
     #[arg(long, value_name = "VARIANCE", default_value_t = 0.0)]
     pub(crate) feature_noise: f64,
     /// Number of fedavg rounds [default: from --epochs]
+    ///
+    /// By default, a script decides its rounds itself.
     #[arg(long, value_name = "N")]
     pub(crate) rounds: Option<u64>,
     /// Fraction of the clients in each fedavg round; 0 means one client [default: 1; with --clients: 0.1]
@@ -99,6 +101,8 @@ pub(crate) struct FederatedFlags {
     #[arg(long, value_name = "N")]
     pub(crate) local_steps: Option<u64>,
     /// Learning rate of the clients
+    ///
+    /// A script gets it in place of {lr} in its arguments, and only if you pass this flag.
     #[arg(long, alias = "local-rate", value_name = "LR", default_value_t = 0.1)]
     pub(crate) local_lr: f64,
     /// Factor applied to the clients' learning rate after each round

@@ -3,7 +3,7 @@
 use windlass_common::exit::Exit;
 
 use crate::args::{DescribeFlags, Given, ModeName, default_training_flags};
-use crate::config::{RunConfig, Workload};
+use crate::config::{RunConfig, SCRIPT_LR, Workload, placeholders};
 use crate::error::{Failure, OrExit, Outcome};
 use crate::launcher::script;
 use crate::launcher::signals::Interrupts;
@@ -13,7 +13,9 @@ use crate::ui::format::pluralize;
 use crate::ui::{print, shell};
 
 /// Runs a script until it joins, and saves its model.
-pub(super) async fn run(flags: DescribeFlags) -> Outcome<()> {
+pub(super) async fn run(mut flags: DescribeFlags) -> Outcome<()> {
+    // The script takes no step, so any learning rate will do.
+    placeholders::fill(&mut flags.command, placeholders::LR, SCRIPT_LR);
     let out = shell::path(&flags.out);
     if flags.out.exists() && !matches!(description::Description::load(&flags.out), Ok(Some(_))) {
         return Err(

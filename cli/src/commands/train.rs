@@ -8,7 +8,7 @@ use std::time::SystemTime;
 use windlass_common::metric::Metric;
 use windlass_common::optimizer::{Momentum, Optimizer};
 use windlass_common::plan::{Goal, Mode, Plan, ShareStrategy};
-use windlass_common::records::Summary;
+use windlass_common::records::{COMPLETED, Summary};
 use windlass_report::{format_metric, metric_label};
 
 use crate::args::TrainFlags;
@@ -84,7 +84,7 @@ pub(super) async fn launch(
     }
     let warnings = [
         overrun_warning(&summary).map(|text| with_name(&text, "[distorted-timing]")),
-        privacy::budget_warning(&plan, &summary),
+        privacy::budget_warning(&plan, &summary).or_else(|| early_end_warning(&plan, &summary)),
         privacy::noise_warning(&summary),
         momentum_warning(&plan, &summary),
         overfitting_warning(&plan, &summary),
@@ -110,8 +110,11 @@ pub(super) async fn launch(
         // Nor does it record how a resumed run began.
         None => (!is_resumed).then(|| repeat_from_plan(config, &directory, &unstored)),
     };
-    let (table, next_steps) =
-        (format_summary(&summary, plan.data.validation > 0), next_steps(&plan, &directory, &summary, repeat));
+    let table = match plan.clients.driven_by_app {
+        true => String::new(),
+        false => format_summary(&summary, plan.data.validation > 0),
+    };
+    let next_steps = next_steps(&plan, &directory, &summary, repeat);
     print(&format!(
         "{name}, {}, {servers}, {workers}: finished in {elapsed}\n{table}\n{next_steps}",
         plan.mode_label()
@@ -192,7 +195,12 @@ fn metric_warning(plan: &Plan, directory: &Path, summary: &Summary, has_target: 
         (false, true) => "--target",
         (false, false) => return None,
     };
-    let evaluations = summary.launcher.evaluations.iter().map(|evaluation| &evaluation.metrics);
+    let evaluations = summary
+        .launcher
+        .evaluations
+        .iter()
+        .map(|evaluation| &evaluation.metrics)
+        .chain(&summary.launcher.validation);
     let problem = match plan.is_process_group() {
         true => RunRecord::read(directory).ok()?.unreported_metric()?,
         false => unreported_metric(&plan.ranking_metric(), evaluations)?,
@@ -228,6 +236,19 @@ fn overfitting_warning(plan: &Plan, summary: &Summary) -> Option<String> {
             )
         },
     )
+}
+
+/// A warning if a script has ended before the last of its `--rounds`.
+fn early_end_warning(plan: &Plan, summary: &Summary) -> Option<String> {
+    let Goal::Rounds(planned) = plan.goal() else { return None };
+    let is_early = plan.training.share.is_some() && !plan.is_open() && summary.rounds < planned;
+    (is_early && summary.reason == COMPLETED).then(|| {
+        format!(
+            "training ended after {} of {planned} rounds [out-of-epochs]\n\
+             hint: give the script more epochs, or lower `--rounds`",
+            summary.rounds
+        )
+    })
 }
 
 fn momentum_warning(plan: &Plan, summary: &Summary) -> Option<String> {

@@ -23,7 +23,7 @@ const SCRIPT_EVALUATIONS_PER_EPOCH: u64 = 10;
 /// The factor by which whole updates may change the budget that the user asked for.
 const ROUNDING_MAX: f64 = 1.25;
 /// The middle of the search for a script's learning rate, between the usual ones of Adam and of SGD.
-const SCRIPT_LR: f64 = 0.01;
+pub(crate) const SCRIPT_LR: f64 = 0.01;
 const PLACEHOLDER_HINT: &str = "put {lr} in the script's arguments, as in `-- python train.py --lr {lr}`";
 /// The value of `--vary` that omits the flag.
 const DEFAULT: &str = "default";
@@ -118,7 +118,7 @@ impl Conditions {
     pub(crate) fn inherits(&self, mode: ModeSpec, flag: &str) -> bool {
         let is_own = |flag| self.has_own(mode, flag);
         let is_replaced = match flag {
-            "lr" if self.trains_clients(mode) => is_own("local-lr") || self.shared.has("local-lr"),
+            "lr" if self.takes_local_lr(mode) => is_own("local-lr") || self.shared.has("local-lr"),
             "local-lr" => is_own("lr"),
             _ => false,
         };
@@ -172,7 +172,7 @@ impl Conditions {
         }
         let script_lr = lr.filter(|_| self.has_lr_placeholder());
         match lr {
-            Some(_) if script_lr.is_some() => _ = flags.remove("lr"),
+            Some(_) if script_lr.is_some() => flags = flags.filter(|flag| !is_in("lr local-lr", flag)),
             Some(lr) if mode.name.is_federated() => {
                 flags.remove("lr");
                 flags.set("local-lr", lr);
@@ -271,13 +271,11 @@ impl Conditions {
 
     fn config_of(&self, flags: Given, script_lr: Option<f64>) -> Outcome<RunConfig> {
         let mut workload = self.workload.clone();
-        if let (Workload::Script { command }, Some(lr)) = (&mut workload, script_lr) {
-            placeholders::fill(command, placeholders::LR, lr);
-        }
+        let script_lr = workload.fill_lr(script_lr);
         let command = workload.script().unwrap_or_default().to_vec();
         let settings = TrainingFlags { command, ..parse(&flags)? };
         let mut config = RunConfig::without_checkpoints(workload, settings, flags);
-        config.script_lr = script_lr.map(|lr| (lr, self.workload.command()));
+        config.script_lr = script_lr;
         (config.budget, config.evaluations_per_epoch) = (self.budget, SCRIPT_EVALUATIONS_PER_EPOCH);
         config.is_compared = true;
         Ok(config)
@@ -318,6 +316,10 @@ impl Conditions {
         mode.name.is_federated() && self.workload.script().is_none()
     }
 
+    fn takes_local_lr(&self, mode: ModeSpec) -> bool {
+        self.trains_clients(mode) || mode.name.is_federated() && self.has_lr_placeholder()
+    }
+
     fn is_recommender(&self) -> bool {
         self.shared.value("model").is_some_and(MatrixFactorization::is_named)
     }
@@ -334,6 +336,7 @@ impl Conditions {
             has_custom_model: self.workload.has_custom_model(),
             is_recommender: self.is_recommender(),
             is_hashed: self.is_hashed(),
+            has_lr_placeholder: self.has_lr_placeholder(),
             has_interval: is_diloco,
             in_flight: 1,
         }
@@ -347,7 +350,7 @@ impl Conditions {
                 mode.name.is_federated() || mode.name == ModeName::Diloco && self.has_lr_placeholder()
             }
             "lr" if self.has_lr_placeholder() => true,
-            "local-lr" => self.trains_clients(mode),
+            "local-lr" => self.takes_local_lr(mode),
             // In a federated mode, this is the clients' learning rate, which a script sets itself.
             "lr" if is_script && mode.name.is_federated() => false,
             // It counts examples, and a script's rounds have no known size, so each of them is evaluated.
@@ -452,11 +455,17 @@ impl Conditions {
             return Err(Failure::usage("`--lr auto` cannot be used with a script that does not receive it")
                 .with_hint(PLACEHOLDER_HINT));
         }
-        if self.has_lr_placeholder() && !flags.has("lr") {
+        if self.has_lr_placeholder() && self.lr_flag(mode).is_none() {
             return Err(Failure::usage(format!(
                 "the script's arguments have {{lr}}, but {mode} has no `--lr`"
             ))
             .with_hint("pass `--lr auto`, or a learning rate"));
+        }
+        if is_script && self.shared.has("rounds") && mode.name != ModeName::Fedavg {
+            return Err(Failure::usage(format!(
+                "`--rounds` cannot limit a script in {mode}, so the budgets would differ"
+            ))
+            .with_hint("set the length of training in the script, or compare only fedavg"));
         }
         let has_interval = self.shared.has("evaluate-every");
         if is_script && mode.name == ModeName::Fedavg && has_interval && !self.has_only_rounds() && !is_mixed
@@ -480,9 +489,16 @@ impl Conditions {
     fn add_defaults(&mut self) -> Outcome<()> {
         let flags =
             parse(&self.shared.filter(|flag| ["partition", "workers", "validation"].contains(&flag)))?;
-        if flags.federated.partition == Partition::Own {
-            return Err(Failure::usage("`compare` does not support `--partition own`")
-                .with_hint("every mode must train on the same data, so choose another partition"));
+        let has_only_clients = self.modes.iter().all(|mode| mode.name.is_federated());
+        if flags.federated.partition == Partition::Own
+            && !(has_only_clients && self.workload.script().is_some())
+        {
+            return Err(Failure::usage(
+                "`compare` supports `--partition own` only for a script in federated modes",
+            )
+            .with_hint(
+                "every mode must train on the same data, so choose another partition, or other `--modes`",
+            ));
         }
         if self.workload.script().is_some() {
             return Ok(());

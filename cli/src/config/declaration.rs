@@ -6,12 +6,16 @@ use windlass_common::schedule::ScheduleShape;
 
 use super::federated::cohort_of;
 use super::model_spec::ModelSpec;
+use super::rules::RULES;
 use super::run_config::RunConfig;
-use crate::args::HostingFlag;
+use crate::args::{HostingFlag, is_listed};
 use crate::error::{Failure, Outcome};
 
 /// The flags that configure the servers' optimizer.
 const OPTIMIZER_FLAGS: [&str; 5] = ["optimizer", "lr", "weight-decay", "schedule", "warmup"];
+/// The only flags of a plan that have an effect if Windlass just delivers the messages of a Flower app.
+const FLOWER_LOOP_FLAGS: &str =
+    "name run-dir log mode workers servers seed local-lr join-timeout rejoin-timeout lease";
 
 impl RunConfig {
     /// Checks the flags against a script's declaration, for the plan of a new or resumed run.
@@ -19,9 +23,16 @@ impl RunConfig {
     /// # Errors
     /// If a flag contradicts the script, or would have no effect on it.
     pub(crate) fn check_declaration(&self, script: &ModelSpec, plan: &Plan) -> Outcome<()> {
+        if plan.clients.driven_by_app {
+            self.check_flower_loop()?;
+        }
         if self.given.has("partition") && script.share.is_none() {
             return Err(Failure::usage("`--partition` cannot be used with train_clients() or a Flower app")
                 .with_hint("each client loads its own data, so partition it in the script"));
+        }
+        if self.given.has("rounds") && script.has_client_state {
+            return Err(Failure::usage("`--rounds` cannot be used with a Flower app")
+                .with_hint("its ServerApp decides the rounds, so use `--run-config`"));
         }
         if plan.mode.local().is_some_and(|local| local.passes > 1) {
             if script.share.is_none() {
@@ -64,21 +75,44 @@ impl RunConfig {
         if plan.mode.local().is_some() && plan.is_open() && !is_constant {
             let message =
                 "`--schedule` and `--warmup` require the length of the run, which only the script knows";
-            return Err(Failure::usage(message)
-                .with_hint("schedule the learning rate of the script's optimizer instead"));
+            return Err(Failure::usage(message).with_hint(
+                "pass `--rounds` in fedavg, or schedule the learning rate of the script's optimizer instead",
+            ));
         }
         Ok(())
     }
-}
 
-impl ModelSpec {
+    fn check_flower_loop(&self) -> Outcome<()> {
+        let rejected = |what: &str| {
+            Failure::usage(format!(
+                "`{what}` cannot be used with a Flower app that has its own loop or a `server_fn`"
+            ))
+        };
+        if self.is_compared {
+            return Err(
+                rejected("windlass compare").with_hint("Windlass sees no metrics, so use `windlass flower`")
+            );
+        }
+        let mut flags = RULES.iter().map(|rule| rule.flag).chain(["checkpoints"]);
+        match flags.find(|flag| self.given.has(flag) && !is_listed(flag, FLOWER_LOOP_FLAGS)) {
+            Some(flag) => Err(rejected(&format!("--{flag}")).with_hint(
+                "the ServerApp selects its clients, aggregates, evaluates and saves, so omit the flag",
+            )),
+            None => Ok(()),
+        }
+    }
+
     /// The counts for which a script differs from the run that it resumes: their names, the run's and the script's.
-    pub(crate) fn changed_counts(&self, plan: &Plan) -> impl Iterator<Item = (&'static str, u64, u64)> {
-        let mut counts = vec![("clients", u64::from(plan.clients.count), self.clients.map(u64::from))];
+    pub(crate) fn changed_counts(
+        &self,
+        script: &ModelSpec,
+        plan: &Plan,
+    ) -> impl Iterator<Item = (&'static str, u64, u64)> {
+        let mut counts = vec![("clients", u64::from(plan.clients.count), script.clients.map(u64::from))];
         if let Mode::Fedavg(fedavg) = &plan.mode {
             let cohort =
-                self.cohort.or(self.fraction.map(|fraction| cohort_of(fraction, plan.clients.count)));
-            counts.push(("rounds", fedavg.rounds, self.rounds));
+                script.cohort.or(script.fraction.map(|fraction| cohort_of(fraction, plan.clients.count)));
+            counts.push(("rounds", fedavg.rounds, script.rounds.filter(|_| !self.given.has("rounds"))));
             counts.push(("clients per round", fedavg.cohort.into(), cohort.map(u64::from)));
         }
         counts.into_iter().filter_map(|(name, planned, asked)| {

@@ -26,6 +26,7 @@ pub(super) fn clients(config: &RunConfig, script: Option<&ModelSpec>) -> Clients
         feature_noise: flags.feature_noise,
         sizes: Vec::new(),
         shared_state: script.is_some_and(|script| script.has_client_state),
+        driven_by_app: script.is_some_and(|script| script.drives_clients),
     }
 }
 
@@ -79,8 +80,8 @@ pub(super) fn local_work(config: &RunConfig) -> LocalWork {
 /// The number of rounds, if the flags or the script specify it. Otherwise it follows from the epochs. A script with
 /// its own training loop ends the run itself.
 pub(super) fn specified_rounds(config: &RunConfig, script: Option<&ModelSpec>) -> Option<u64> {
-    script
-        .map_or(config.settings.federated.rounds, |script| script.rounds.or(script.share.map(|_| ROUNDS_MAX)))
+    let of_script = script.and_then(|script| script.rounds.or(script.share.map(|_| ROUNDS_MAX)));
+    config.settings.federated.rounds.or(of_script)
 }
 
 /// The settings of FedAvg.

@@ -28,7 +28,7 @@ mod table;
 
 pub(crate) use aggregator::rule_argument;
 pub(crate) use budget::warn_if_never_evaluated;
-pub(crate) use comparison::{Conditions, OF_SEVERAL_WORKERS};
+pub(crate) use comparison::{Conditions, OF_SEVERAL_WORKERS, SCRIPT_LR};
 pub(crate) use data::Planned;
 pub(crate) use memory::{Memory, MemoryFloor};
 pub(crate) use model_spec::ModelSpec;

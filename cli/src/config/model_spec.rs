@@ -52,6 +52,8 @@ pub(crate) struct ModelSpec {
     pub(crate) quorum: Option<u32>,
     /// Whether clients have state between rounds, and so must stay on their worker.
     pub(crate) has_client_state: bool,
+    /// Whether this is a Flower app with its own loop. The variables are then a placeholder.
+    pub(crate) drives_clients: bool,
     /// The name of a Flower strategy that aggregates the rounds itself.
     pub(crate) aggregates: Option<String>,
     /// For `windlass describe`, the variable behind each name in the script's model file.
@@ -61,6 +63,8 @@ pub(crate) struct ModelSpec {
     pub(crate) features: Vec<String>,
     /// Whether the script has an evaluation function.
     pub(crate) evaluates: bool,
+    /// Whether each worker validates the global models that it receives.
+    pub(crate) validates: bool,
     /// If the script has opened a process group, the timeout of its collectives. The variables are then a placeholder.
     pub(crate) process_group_timeout_s: Option<u32>,
 }

@@ -1,4 +1,4 @@
-//! Replaces the words in a script's arguments that stand for a setting of one run of a comparison.
+//! Replaces the words in a script's arguments that stand for a setting of its run.
 
 use std::ffi::OsString;
 use std::fmt::Display;
@@ -15,6 +15,11 @@ fn positions(word: &str, placeholder: &str) -> Vec<usize> {
 
 pub(crate) fn has(command: &[OsString], placeholder: &str) -> bool {
     command.iter().any(|word| !positions(&word.to_string_lossy(), placeholder).is_empty())
+}
+
+/// Whether a placeholder is the whole value of an argument, and so cannot be a part of the script's own template.
+pub(crate) fn is_value(command: &[OsString], placeholder: &str) -> bool {
+    command.iter().any(|word| word.to_string_lossy().split(['=', ' ']).any(|part| part == placeholder))
 }
 
 pub(crate) fn fill(command: &mut [OsString], placeholder: &str, value: impl Display) {

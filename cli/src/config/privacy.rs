@@ -52,7 +52,7 @@ pub(super) fn complete(flags: PrivacyFlags, script: Option<&ModelSpec>, plan: &m
             Failure::usage(
                 "`--dp-epsilon` cannot choose the noise, because only the script knows the number of rounds",
             )
-            .with_hint("add `--dp-noise`; training then stops when the budget is spent")
+            .with_hint("add `--rounds`, or add `--dp-noise` to train until the budget is spent")
         })?;
         privacy.noise =
             noise_for(epsilon, privacy.delta, privacy.sampling_rate, rounds).ok_or_else(|| {

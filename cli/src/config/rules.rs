@@ -14,7 +14,7 @@ use crate::error::{Failure, Outcome};
 
 use ModeName::{Async, Batchsync, Fedasync, Fedavg as FedavgMode, Fedbuff, Softsync, Ssp, Sync};
 use OnResume::{Changes, Keeps, Rejected};
-use Workloads::{All, Custom, Hashed, NoScript, Recommender, Script, ServerOptimizer};
+use Workloads::{All, ClientOptimizer, Custom, Hashed, NoScript, Recommender, Script, ServerOptimizer};
 
 /// One row of the table.
 pub(super) struct Rule {
@@ -42,6 +42,8 @@ enum Workloads {
     /// A script brings its own optimizer. The servers run another only if it takes local steps, as federated
     /// clients do.
     ServerOptimizer,
+    /// A script sets its clients' learning rate itself, unless it asks for one with `{lr}`.
+    ClientOptimizer,
     /// Scripts and worker programs with a model of their own.
     Custom,
     /// The built-in recommender.
@@ -146,7 +148,7 @@ pub(super) const RULES: &[Rule] = &[
     rule("partition",          All,             ANY,       Keeps(|c, p| c.settings.federated.partition == p.clients.partition)).not_for_ratings(),
     rule("client-holdout",     NoScript,        ANY,       Keeps(|c, p| c.settings.federated.client_holdout == p.clients.held_out)).dense_only(),
     rule("feature-noise",      NoScript,        ANY,       Keeps(|c, p| c.settings.federated.feature_noise == p.clients.feature_noise)).dense_only(),
-    rule("rounds",             NoScript,        ROUNDS,    Changes),
+    rule("rounds",             All,             ROUNDS,    Changes),
     rule("fraction",           All,             ROUNDS,    Keeps(|c, p| c.settings.federated.fraction.is_none_or(|f| rounds(p, |r| r.cohort == cohort_of(f, initial_clients(c, p)))))),
     rule("cohort",             All,             ROUNDS,    Keeps(|c, p| c.settings.federated.cohort.is_none_or(|n| rounds(p, |r| r.cohort == n)))),
     rule("ask",                All,             ROUNDS,    Keeps(|c, p| c.settings.federated.ask.is_none_or(|n| rounds(p, |r| r.asked == n)))),
@@ -159,7 +161,7 @@ pub(super) const RULES: &[Rule] = &[
     rule("hosting",            All,             ROUNDS,    Keeps(|c, p| is_left_to_script(c, "hosting") || rounds(p, |r| r.hosting == hosting(c, None)))),
     rule("local-epochs",       All,             FEDERATED, Keeps(|c, p| same_local(c, p, |l| l.passes))).neutral("1"),
     rule("local-steps",        NoScript,        FEDERATED, Keeps(|c, p| same_local(c, p, |l| l.steps))),
-    rule("local-lr",           NoScript,        FEDERATED, Changes).neutral("0.1"),
+    rule("local-lr",           ClientOptimizer, FEDERATED, Changes).neutral("0.1"),
     rule("local-lr-decay",     NoScript,        FEDERATED, Keeps(|c, p| same_local(c, p, |l| l.rate_decay))).neutral("1"),
     rule("local-momentum",     NoScript,        FEDERATED, Keeps(|c, p| same_local(c, p, |l| l.momentum))).neutral("0"),
     rule("local-weight-decay", NoScript,        FEDERATED, Keeps(|c, p| same_local(c, p, |l| l.weight_decay))).neutral("0"),
@@ -198,6 +200,8 @@ pub(super) struct Scope {
     pub(super) mode: ModeName,
     pub(super) is_script: bool,
     pub(super) has_custom_model: bool,
+    /// Whether the script's command has `{lr}`, or may have it at a site.
+    pub(super) has_lr_placeholder: bool,
     pub(super) is_recommender: bool,
     /// Whether the model has hashed features, or `None` if the data has yet to decide that.
     pub(super) is_hashed: Option<bool>,
@@ -214,6 +218,7 @@ impl Scope {
             mode: config.settings.mode.name,
             is_script: config.workload.script().is_some(),
             has_custom_model: config.workload.has_custom_model(),
+            has_lr_placeholder: config.script_lr.is_some() || config.has_sample,
             is_recommender: config
                 .stored_plan
                 .as_ref()
@@ -286,6 +291,8 @@ impl Rule {
                 .with_hint("omit it, and pass flags such as `--mode` and `--workers` directly")),
             NoScript if scope.is_script => Err(not_with_script()
                 .with_hint("the script defines its own model, data and training loop, so set this in the script")),
+            ClientOptimizer if scope.is_script && !scope.has_lr_placeholder => Err(not_with_script()
+                .with_hint("set this in the script, or have it ask for the value, as in `-- python train.py --lr {lr}`")),
             ServerOptimizer if scope.is_script && !scope.has_interval && !scope.mode.is_federated() => Err(not_with_script().with_hint(
                 "set it on the script's optimizer; the flag only sets the outer optimizer of `--mode diloco`, \
                  `--sync-every` and the federated modes",

@@ -11,6 +11,7 @@ use windlass_worker::data::is_table;
 
 use super::budget::Budget;
 use super::model_spec::ModelSpec;
+use super::placeholders;
 use crate::args::{
     FlowerFlags, Given, LearningRate, LogFlag, MembershipFlag, ModeName, SourceFlags, TrainingFlags,
 };
@@ -67,6 +68,15 @@ impl Workload {
         }
     }
 
+    /// Replaces `{lr}` in a script's command. If it does, returns the learning rate and the previous command.
+    pub(super) fn fill_lr(&mut self, lr: Option<f64>) -> Option<(f64, Vec<String>)> {
+        let before = self.command();
+        let Self::Script { command } = self else { return None };
+        let lr = lr.filter(|_| placeholders::has(command, placeholders::LR))?;
+        placeholders::fill(command, placeholders::LR, lr);
+        Some((lr, before))
+    }
+
     /// Whether the workload brings its own model.
     pub(super) fn has_custom_model(&self) -> bool {
         matches!(self, Self::Script { .. } | Self::Executable { model: Some(_), .. })
@@ -105,7 +115,7 @@ pub(crate) struct RunConfig {
     pub(crate) budget: Option<Budget>,
     /// In a comparison, the updates after which `train_clients` stops in a federated mode without rounds.
     pub(crate) client_updates: Option<u64>,
-    /// In a comparison, the learning rate in the script's command, and that command with its placeholder.
+    /// The learning rate in the script's command, and that command with its placeholder.
     pub(crate) script_lr: Option<(f64, Vec<String>)>,
     /// The node of each slot of `--hosts`, or of each rank under a scheduler. It is empty if they are unknown.
     pub(crate) nodes: Vec<u32>,
@@ -141,8 +151,15 @@ impl RunConfig {
         Self::with_workload(Workload::Script { command }, source, given.filter(|flag| flag != "clients"))
     }
 
-    fn with_workload(workload: Workload, flags: &SourceFlags, given: Given) -> Outcome<Self> {
+    fn with_workload(mut workload: Workload, flags: &SourceFlags, given: Given) -> Outcome<Self> {
+        let lr = given.has("local-lr").then_some(flags.training.federated.local_lr);
+        let script_lr = workload.fill_lr(lr);
+        if placeholders::is_value(workload.script().unwrap_or_default(), placeholders::LR) {
+            return Err(Failure::usage("the script's arguments have {lr}, but there is no `--local-lr`")
+                .with_hint("pass `--local-lr` in a federated mode, or replace {lr} with a number"));
+        }
         Ok(Self {
+            script_lr,
             checkpoints: Checkpoints {
                 every: flags.checkpoint_every,
                 adaptive: !given.has("checkpoint-every"),

@@ -7,7 +7,7 @@ use std::ffi::OsString;
 use std::fs;
 use std::path::Path;
 
-use windlass_common::plan::Plan;
+use windlass_common::plan::{Mode, Plan};
 
 /// The lines at the end of a log that hold a traceback, and whatever libraries print when they exit.
 const TRACEBACK_LINES: usize = 100;
@@ -54,7 +54,7 @@ impl ScriptHints {
             EntryPoint::TrainClients => "check that the script reaches its call of `train_clients()`",
             EntryPoint::Keras => "call `fit()` with `windlass.keras.Share()` among its callbacks",
             EntryPoint::Flower => {
-                "check that the ServerApp starts a strategy, and run the app with `windlass flower`"
+                "check that the ServerApp starts a strategy or sends a message, and run the app with `windlass flower`"
             }
             EntryPoint::Unknown => {
                 "call windlass.torch.join, windlass.jax.join, windlass.join or windlass.train_clients, use the \
@@ -124,10 +124,13 @@ impl ScriptHints {
     /// How the script gets an evaluation function, if it can have one.
     fn add_evaluation(&self, plan: &Plan) -> Option<&'static str> {
         match self.entry_point {
-            _ if plan.is_process_group() => None,
+            _ if plan.is_process_group() || plan.clients.driven_by_app => None,
             EntryPoint::Unmodified => None,
             EntryPoint::Flower => Some("give the app's strategy an `evaluate_fn`"),
             _ if plan.training.share.is_none() => Some("pass `evaluate=` to `train_clients()`"),
+            EntryPoint::Join if matches!(plan.mode, Mode::Fedavg(_)) => {
+                Some("pass `validate=` or `evaluate=` to `join()`")
+            }
             EntryPoint::Join => Some("pass `evaluate=` to `join()`"),
             EntryPoint::Keras => Some("give `windlass.keras.Share()` an evaluation function"),
             EntryPoint::TrainClients | EntryPoint::Unknown => Some("give Windlass an evaluation function"),

@@ -107,6 +107,7 @@ pub(crate) fn new_plan(
     }
     script.map_or(Ok(()), |script| adopt_names(&mut plan, script))?;
     make_study(&mut plan)?;
+    plan.study.get_or_insert_default().sets_script_lr = script.is_some() && given.has("local-lr");
     plan.aggregator.secure |= flags.secure_aggregation;
     plan.cluster.workers = flags.sites.unwrap_or(plan.cluster.workers);
     privacy::draft(privacy_flags, given, &mut plan)?;
@@ -182,7 +183,8 @@ fn make_study(plan: &mut Plan) -> Outcome<()> {
 /// The plan of a combiner below a server with this plan.
 pub(crate) fn combiner_plan(name: &str, upstream: &Plan, flags: &ServeFlags, given: &Given) -> Outcome<Plan> {
     let mut plan = Plan { name: name.to_owned(), ..upstream.clone() };
-    plan.study = Some(Study { is_combiner: true, ..Study::default() });
+    plan.study =
+        Some(Study { is_combiner: true, sets_script_lr: upstream.script_lr().is_some(), ..Study::default() });
     plan.aggregation = Aggregation { rule: upstream.aggregation.rule, ..Aggregation::default() };
     if let Mode::Fedavg(fedavg) = &mut plan.mode {
         let own_ms = flags.source.training.federated.round_deadline.map(|time| time.as_millis() as u64);

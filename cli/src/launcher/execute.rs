@@ -57,7 +57,10 @@ impl PreparedRun {
         let processes =
             Processes::new(&planned.plan, node_spec, &directory, programs, script, checkpoints, &options)?
                 .with_rule(config.rule_source());
-        let mut supervisor = Supervisor::new(plan.clone(), processes, observer, backend, &options, resumed);
+        let evaluations = resumed.as_ref().map(|earlier| earlier.evaluations.clone());
+        let earlier = resumed.unwrap_or_default();
+        let mut supervisor =
+            Supervisor::new(plan.clone(), processes, observer, backend, &options, evaluations);
 
         let result = tokio::select! {
             result = supervisor.run(interrupts) => result,
@@ -89,8 +92,11 @@ impl PreparedRun {
             script_lr: config.script_lr.as_ref().map(|(lr, _)| *lr),
             script_hash,
             init_from: config.init_from.as_ref().map(|path| path.display().to_string()),
-            restarts: outcome.restarts.of_workers(plan.cluster.workers),
-            restarts_servers: outcome.restarts.of_servers(plan.cluster.servers),
+            restarts: add_counts(outcome.restarts.of_workers(plan.cluster.workers), &earlier.restarts),
+            restarts_servers: add_counts(
+                outcome.restarts.of_servers(plan.cluster.servers),
+                &earlier.restarts_servers,
+            ),
             evaluations: outcome.evaluations.clone(),
             ..LauncherSummary::default()
         };
@@ -107,6 +113,11 @@ impl PreparedRun {
             })
             .await
     }
+}
+
+fn add_counts(mut counts: Vec<u32>, earlier: &[u32]) -> Vec<u32> {
+    counts.iter_mut().zip(earlier).for_each(|(count, earlier)| *count += earlier);
+    counts
 }
 
 /// Hashes the source files that a command names. Its other files may be outputs, which change with every run.
@@ -146,6 +157,9 @@ fn resume_hint(
 ) -> Option<String> {
     if options.is_compared {
         return Some("run the same command again to reuse the finished runs".to_owned());
+    }
+    if plan.clients.driven_by_app {
+        return None;
     }
     let is_joined = options.node.is_some();
     let mut unstored = options.unstored_arguments();

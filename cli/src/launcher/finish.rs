@@ -20,6 +20,7 @@ use crate::evaluation::evaluator::LastEvaluation;
 use crate::evaluation::scorer::all_cores;
 use crate::run_dir::clients_file::{self, ClientsFile, LISTED_MAX};
 use crate::run_dir::metrics::MetricsWriter;
+use crate::run_dir::worker_validations::WorkerValidations;
 use crate::run_dir::{
     BEST_FILE, CHECKPOINTS_DIRECTORY, LOGS, MODEL_FILE, model_file, privacy, script_result, summary,
 };
@@ -103,6 +104,10 @@ pub(super) fn record_success(
             MetricsWriter::new(directory, plan).add_evaluation(&result);
             launcher.evaluations.push(result);
         }
+    } else if plan.mode.local().is_some() {
+        let last = WorkerValidations::curve(directory).pop().map(|(_, mean)| mean);
+        summary.launcher.validation =
+            last.filter(|mean| mean.round >= summary.steps).map(|mean| mean.to_metrics());
     }
     summary.launcher.limit = limit::of_run(plan, &summary);
     if is_script {

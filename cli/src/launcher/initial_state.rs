@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use windlass_checkpoint::{ByteSource, TablesReader, tables_path};
 use windlass_common::exit::Exit;
 use windlass_common::ids::{Examples, Step};
-use windlass_common::plan::{CUSTOM_MODEL, Plan};
+use windlass_common::plan::Plan;
 use windlass_common::records::Summary;
 use windlass_ps::{InitialProgress, write_initial_checkpoint};
 
@@ -74,7 +74,7 @@ pub(super) fn extend_finished_run(
         let (done, unit) =
             if rounds > 0 { (rounds as f64, "rounds") } else { (plan.training.passes, "epochs") };
         let (run, examples) = (directory.display(), with_commas(examples));
-        let hint = match plan.model.name == CUSTOM_MODEL && rounds > 0 {
+        let hint = match plan.clients.shared_state {
             true => format!("to train longer, start a new run with `--init-from {run}/{MODEL_FILE}`"),
             false => format!("to train longer, pass a larger total, such as `--{unit} {}`", 2.0 * done),
         };

@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 
 use windlass_common::exit::Exit;
 use windlass_common::metric::{ACCURACY, AUC, Metric};
-use windlass_common::plan::Plan;
-use windlass_common::records::Evaluation;
+use windlass_common::plan::{Mode, Plan};
+use windlass_common::records::LauncherSummary;
 use windlass_ps::aggregator::rule;
 use windlass_report::metric_label;
 use windlass_transport::CongestionControl;
@@ -34,8 +34,8 @@ pub(crate) struct PreparedRun {
     pub(super) script: Option<ScriptWorkers>,
     /// Where checkpoints are stored, if not in the run directory.
     pub(super) checkpoints: Option<String>,
-    /// The evaluations so far, if the run resumes.
-    pub(super) resumed: Option<Vec<Evaluation>>,
+    /// What the earlier launches have recorded, if the run resumes.
+    pub(super) resumed: Option<LauncherSummary>,
 }
 
 /// Checks the settings, makes the plan, and writes it to the run directory.
@@ -189,7 +189,7 @@ async fn resume(
         *script = Some(workers);
         model.spec.check_matches(&before)?;
         config.check_declaration(&model.spec, &draft)?;
-        for (name, planned, asked) in model.spec.changed_counts(&draft) {
+        for (name, planned, asked) in config.changed_counts(&model.spec, &draft) {
             remark(&format!(
                 "warning: the resumed run keeps its {planned} {name}, although the script asks for {asked} \
                  [resumed-settings]"
@@ -222,7 +222,7 @@ async fn resume(
     script_result::clear(&directory)?;
     discovery::clear(&directory);
     run_dir::write_whole(&directory, PLAN_FILE, &planned.plan.to_text())?;
-    let (config, resumed) = (config.clone(), Some(summary.launcher.evaluations));
+    let (config, resumed) = (config.clone(), Some(summary.launcher));
     Ok(PreparedRun {
         planned,
         directory,
@@ -290,7 +290,9 @@ fn check_target(
         .with_hint("remove `--target`"));
     }
     let is_built_in = planned.scorer.is_some() || planned.sparse.is_some();
-    let is_evaluated = is_built_in || script.is_some_and(|script| script.evaluates);
+    let has_rounds = matches!(plan.mode, Mode::Fedavg(_));
+    let is_evaluated =
+        is_built_in || script.is_some_and(|script| script.evaluates || script.validates && has_rounds);
     if options.target.is_some() && !is_evaluated {
         let hint = match config.workload.script() {
             Some(command) => ScriptHints::new(command).unevaluated_target(plan),

@@ -36,11 +36,12 @@ pub(super) struct Progress {
 }
 
 impl Progress {
-    pub(super) fn read(run: &Path, plan: &Plan) -> Self {
+    /// With `by_version`, steps count the versions of the servers' model instead of the steps of rank 0.
+    pub(super) fn read(run: &Path, plan: &Plan, by_version: bool) -> Self {
         let mut log = Tail::<Self>::new(run.join(EVENTS_FILE));
         log.follow(|progress, text| match EventLine::parse(text) {
             Some(EventLine { at_us, event: Event::Applied(push) }) if push.shard.0 == 0 => {
-                progress.add(plan, at_us, &push)
+                progress.add(plan, at_us, &push, by_version)
             }
             Some(EventLine { at_us, event: Event::Progress(point) }) if progress.marks.is_empty() => {
                 let per_step = if has_common_model(plan) { plan.cluster.workers.into() } else { 1 };
@@ -54,7 +55,7 @@ impl Progress {
         log.state
     }
 
-    fn add(&mut self, plan: &Plan, at_us: u64, push: &PushRecord) {
+    fn add(&mut self, plan: &Plan, at_us: u64, push: &PushRecord, by_version: bool) {
         let steps = push.version.unwrap_or_default().0;
         let trained = Trained { steps, pushes: push.number, examples: push.examples_applied.0 };
         // In sync, the ranks of a process group report each step separately, so their records interleave.
@@ -62,6 +63,7 @@ impl Progress {
         let step = match plan.is_averaging() {
             true if is_reported => push.sequence.0,
             true => steps,
+            false if by_version => steps,
             false if push.worker.0 == 0 || has_common_model(plan) => push.step.0 + 1,
             false => return,
         };
@@ -123,7 +125,7 @@ mod tests {
                 examples_applied,
                 ..Default::default()
             };
-            progress.add(plan, number, &PushRecord { work: 10, ..push });
+            progress.add(plan, number, &PushRecord { work: 10, ..push }, false);
         }
         [0, 1, 2].map(|step| progress.at(Some(step), 9).examples)
     }

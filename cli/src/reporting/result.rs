@@ -2,8 +2,8 @@
 
 use windlass_common::codec::{Codec, Patch};
 use windlass_common::metric::Metric;
-use windlass_common::plan::{Mode, Plan, Sampler};
-use windlass_common::records::{Evaluation, EvaluationPoint, Metrics, Summary, TrafficTotals};
+use windlass_common::plan::{Mode, Plan, ROUNDS_MAX, Sampler};
+use windlass_common::records::{COMPLETED, Evaluation, EvaluationPoint, Metrics, Summary, TrafficTotals};
 use windlass_report::{ClientContribution, Cost, LearningCurvePoint, RunResult, find_crossing, metric_label};
 
 use super::{RunRecord, learning};
@@ -32,6 +32,8 @@ impl RunRecord {
             privacy: privacy::spent(&self.directory, &self.plan).or(summary.privacy),
             rounds: summary.rounds,
             rounds_abandoned: summary.rounds_abandoned,
+            rounds_undone: self.timeline.rounds_undone,
+            rounds_missing: self.rounds_missing(),
             absent_workers: (!summary.worker_pushes.is_empty()).then(|| absent.map(u64::from).collect()),
             time_includes_loading: self.is_of_earlier_version()
                 || self.predates_milestones() && self.plan.is_process_group() && self.plan.is_averaging(),
@@ -57,6 +59,21 @@ impl RunRecord {
             examples_late: summary.examples_wasted,
             client_contributions: self.contributions(summary),
             curve,
+        }
+    }
+
+    fn rounds_missing(&self) -> u64 {
+        let plan = &self.plan;
+        let (Mode::Fedavg(fedavg), Some(summary)) = (&plan.mode, self.completed()) else { return 0 };
+        let (metric, target) = (plan.ranking_metric(), plan.study.and_then(|study| study.target));
+        let mut values = self.metrics().filter_map(|metrics| metric.value_in(metrics));
+        let is_at_target = summary.reason != COMPLETED
+            || target.is_some_and(|target| values.any(|value| metric.reaches(value, target)));
+        // Only a script's last epoch or a privacy budget ends a run early against the user's wish.
+        let can_run_out = plan.training.share.is_some() || plan.aggregator.privacy.is_some();
+        match can_run_out && fedavg.rounds < ROUNDS_MAX && !is_at_target {
+            true => fedavg.rounds.saturating_sub(summary.rounds),
+            false => 0,
         }
     }
 

@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use windlass_common::plan::Mode;
 use windlass_common::records::Evaluation;
+use windlass_report::EvaluationSet;
 
 use super::RunRecord;
 use super::logged::{self, Logged, Source};
@@ -11,6 +13,7 @@ use super::metric_choice::MetricChoice;
 use super::progress::{Progress, Trained};
 use crate::args::MetricPattern;
 use crate::run_dir::transcript;
+use crate::run_dir::worker_validations::WorkerValidations;
 
 /// The run's pattern, if it has one, and what that finds.
 fn printed(run: &Path) -> Option<(String, Vec<Logged>)> {
@@ -27,7 +30,7 @@ fn printed(run: &Path) -> Option<(String, Vec<Logged>)> {
 impl RunRecord {
     /// The names of the metrics that the script has logged.
     pub(crate) fn logged_names(&self) -> BTreeSet<String> {
-        logged::names(&self.timeline.calls.pooled())
+        logged::names(&[self.timeline.calls.pooled(), self.validations()].concat())
     }
 
     /// Uses the script's own evaluations, if the run has a pattern or no others.
@@ -39,14 +42,29 @@ impl RunRecord {
             None if has_one_model && self.evaluations.is_empty() => (None, self.timeline.calls.pooled()),
             None => return,
         };
+        let metric = self.plan.ranking_metric();
+        let validations = if pattern.is_none() { self.validations() } else { Vec::new() };
+        let is_validated = logged::evaluations(&validations, &metric).is_some()
+            && !logged::is_preferred(&calls, &validations, &metric);
+        if is_validated {
+            calls = validations;
+        }
         if self.plan.is_process_group() {
             calls.retain(|call| call.at_us >= self.timeline.restarted_us);
         }
         self.evaluations.clear();
-        let Some((source, found)) = logged::evaluations(&calls, &self.plan.ranking_metric()) else { return };
+        let Some((source, found)) = logged::evaluations(&calls, &metric) else { return };
         let printed = pattern.map(|pattern| format!("what `{pattern}` finds in the output of rank 0"));
-        self.source = Some(Source { description: printed.unwrap_or(source.description), ..source });
-        let (progress, started_us) = (Progress::read(&self.directory, &self.plan), self.started_us());
+        self.source = Some(match is_validated {
+            true => Source {
+                description: "the mean of the workers' latest results of `validate=`".into(),
+                set: EvaluationSet::Validation,
+            },
+            false => Source { description: printed.unwrap_or(source.description), ..source },
+        });
+        let by_version = is_validated && !matches!(self.plan.mode, Mode::Fedavg(_));
+        let (progress, started_us) =
+            (Progress::read(&self.directory, &self.plan, by_version), self.started_us());
         for (call, metrics) in found {
             let is_initial = Some(call.at_us) < started_us;
             let Trained { steps, pushes, examples } =
@@ -56,6 +74,20 @@ impl RunRecord {
             let evaluation = Evaluation::new(&self.plan, examples, steps, metrics);
             self.evaluations.push(Evaluation { at_us: call.at_us, pushes, ..evaluation });
         }
+    }
+
+    fn validations(&self) -> Vec<Logged> {
+        if self.plan.mode.local().is_none() {
+            return Vec::new();
+        }
+        let means = WorkerValidations::curve(&self.directory).into_iter();
+        means
+            .map(|(at_us, mean)| Logged {
+                at_us,
+                step: Some(mean.round),
+                metrics: mean.metrics.into_iter().collect(),
+            })
+            .collect()
     }
 
     fn trained_at(&self, call: &Logged, progress: &Progress) -> Trained {

@@ -235,7 +235,11 @@ impl List {
     }
 
     /// Replaces the settings that are only placeholders in a study with those that its organizer chooses.
-    fn study(&mut self, plan: &Plan, &Study { quorum, steps: _, target, is_combiner }: &Study) {
+    fn study(
+        &mut self,
+        plan: &Plan,
+        &Study { quorum, steps: _, target, is_combiner, sets_script_lr: _ }: &Study,
+    ) {
         const PLACEHOLDERS: &str = "cohort quorum hosting share evaluate-every budget partition clients data workers \
             servers membership workers-max checkpoint-every";
         self.settings.retain(|setting| !is_listed(&setting.name, PLACEHOLDERS));
@@ -243,6 +247,7 @@ impl List {
         if let Some(local) = plan.mode.local().filter(|_| !self.is_script) {
             self.add("batch-size", local.batch.map_or("inf".to_owned(), |batch| batch.to_string()));
         }
+        self.add_some("script lr", plan.script_lr());
         self.add("sites", plan.cluster.workers);
         self.add("quorum", quorum.map_or("majority".to_owned(), |quorum| quorum.to_string()));
         self.add_some("rounds", plan.study_rounds().filter(|_| !is_combiner));
@@ -328,7 +333,15 @@ impl List {
 
     fn data(&mut self, plan: &Plan, data: &Data, clients: &Clients) {
         let Data { path, label_column, validation, train_examples, fingerprint, schema } = data;
-        let Clients { count, partition, held_out, feature_noise, sizes: _, shared_state: _ } = clients;
+        let Clients {
+            count,
+            partition,
+            held_out,
+            feature_noise,
+            sizes: _,
+            shared_state: _,
+            driven_by_app: _,
+        } = clients;
         if self.is_script {
             self.add_unless("examples per epoch", *train_examples, 1);
             self.add_unless("partition", partition, &Partition::Iid);

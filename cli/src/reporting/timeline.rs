@@ -39,6 +39,9 @@ pub(super) struct Timeline {
     /// The readings of the servers' counters, in order.
     traffic: Vec<(u64, TrafficTotals)>,
     pub(super) calls: Calls,
+    /// The rounds that the model has had so far, and those that rollbacks have discarded.
+    rounds: u64,
+    pub(super) rounds_undone: u64,
     /// The sites of a study that were enrolled to train at some time.
     pub(super) trainers: BTreeSet<WorkerId>,
     /// The number of each worker's updates that were rejected.
@@ -72,6 +75,15 @@ impl Timeline {
             Event::Progress(_) => self.has_stepped = true,
             Event::RolledBack { .. } | Event::Ended { .. } => {
                 self.stopped_us = at_us;
+                return;
+            }
+            Event::Opened(round) => {
+                self.rounds_undone +=
+                    std::mem::replace(&mut self.rounds, round.step.0).saturating_sub(round.step.0);
+                return;
+            }
+            Event::Closed(round) => {
+                self.rounds = round.step.0 + 1;
                 return;
             }
             Event::Traffic(totals) => return self.traffic.push((at_us, totals)),
@@ -129,9 +141,22 @@ impl Timeline {
 
 #[cfg(test)]
 mod tests {
-    use windlass_common::records::{CurvePoint, PushRecord};
+    use windlass_common::ids::Step;
+    use windlass_common::records::{CurvePoint, PushRecord, RoundRecord};
 
     use super::*;
+
+    #[test]
+    fn only_a_round_that_had_closed_is_lost() {
+        let mut timeline = Timeline::default();
+        let round = |step| RoundRecord::new(Step(step), std::iter::empty());
+        let complete = |step| [Event::Opened(round(step)), Event::Closed(round(step))];
+        let events =
+            (0..5).chain(3..6).flat_map(complete).chain([6, 6].map(|step| Event::Opened(round(step))));
+        events
+            .for_each(|event| timeline.add(&serde_json::to_string(&EventLine { at_us: 0, event }).unwrap()));
+        assert_eq!(timeline.rounds_undone, 2);
+    }
 
     #[test]
     fn the_time_between_a_stop_and_a_resume_does_not_count() {

@@ -18,6 +18,7 @@ pub(crate) mod tail;
 pub(crate) mod tensorboard;
 pub(crate) mod transcript;
 pub(crate) mod validations;
+pub(crate) mod worker_validations;
 
 use std::fs;
 use std::path::Path;

@@ -18,6 +18,9 @@ use windlass_worker::models::by_name;
 use crate::error::{Failure, OrExit, Outcome};
 use crate::run_dir::{MODEL_FILE, PLAN_FILE, read_plan};
 
+/// In a file of `windlass describe`, the tensor with the script's state.
+pub(crate) const STATE_TENSOR: &str = "windlass.state";
+
 /// Loads the parameters of the plan's model as one flat buffer.
 ///
 /// # Errors
@@ -151,7 +154,9 @@ pub(crate) fn write(file: &Path, plan: &Plan, parameters: &[f32]) -> Outcome<()>
 
 /// As [`locate`], for a file that may have no other tensors.
 fn locate_all(tensors: &Metadata, layout: &Layout) -> Result<Vec<u64>, String> {
-    if let Some(unknown) = tensors.offset_keys().into_iter().find(|name| layout.find(name).is_none()) {
+    if let Some(unknown) =
+        tensors.offset_keys().into_iter().find(|name| name != STATE_TENSOR && layout.find(name).is_none())
+    {
         return Err(format!("unexpected tensor `{unknown}`, which the model does not have"));
     }
     locate(tensors, layout)

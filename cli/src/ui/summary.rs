@@ -1,8 +1,9 @@
 //! Formats the metrics of evaluations and of finished runs.
 
 use windlass_common::metric::{AUC, Metric};
-use windlass_common::records::{Metrics, Summary, ThroughputLimit};
+use windlass_common::records::{Metrics, Summary, ThroughputLimit, UpdateNorms};
 use windlass_common::wire::TableStatus;
+use windlass_report::format::compact_number;
 use windlass_report::{format_metric, is_accuracy_or_loss, metric_label};
 
 use super::format::{bytes, percent, pluralize, rating, table_name, with_commas};
@@ -92,6 +93,7 @@ fn quality(summary: &Summary, set: &str) -> Vec<(String, Option<String>)> {
     rows.extend([
         (format!("{set} loss"), launcher.test_loss.map(|loss| format!("{loss:.4}"))),
         ("other test metrics".into(), Some(others).filter(|text| !text.is_empty())),
+        ("validation".into(), launcher.validation.as_ref().map(format_metrics)),
         ("client accuracy".into(), clients),
     ]);
     rows
@@ -109,6 +111,7 @@ fn work(summary: &Summary) -> Rows {
     vec![
         ("privacy spent", summary.privacy.map(|spent| spent.to_string())),
         ("rounds", if_any(summary.rounds).map(|rounds| rounds + &abandoned.unwrap_or_default())),
+        ("update norms", summary.update_norms.map(format_norms)),
         ("steps", with_rate(summary.steps, summary.steps_per_s)),
         ("pushes", with_rate(summary.pushes, summary.pushes_per_s)),
         ("  late", if_any(summary.pushes_late)),
@@ -120,6 +123,12 @@ fn work(summary: &Summary) -> Rows {
         ("training time", Some(format!("{:.1} s", summary.training_s))),
         ("startup time", summary.launcher.launch_to_first_step_s.map(|seconds| format!("{seconds:.2} s"))),
     ]
+}
+
+fn format_norms(UpdateNorms { p10, median, p90, max }: UpdateNorms) -> String {
+    let rounded = |norm: f32| compact_number(format!("{norm:.1e}").parse().unwrap_or(norm.into()));
+    let [p10, median, p90, max] = [p10, median, p90, max].map(rounded);
+    format!("median {median}, middle 80% {p10} to {p90}, largest {max}")
 }
 
 fn traffic(summary: &Summary) -> Rows {

@@ -3,15 +3,46 @@
 use std::fmt;
 
 use crate::error::Error;
+use crate::wide::{self, Wide};
 
 /// An integer modulo 2⁶⁴, in little-endian order, so that a slice of them is also its own wire format.
 pub(crate) type Word = [u8; 8];
 
 /// The number of zeros after each update. They sum to zero only if the masks cancel.
-pub(crate) const CHECK_WORDS: usize = 2;
+pub(crate) const CHECK_ELEMENTS: usize = 2;
 const SCALE: f64 = (1_u64 << 32) as f64;
 /// The weights add up to at most 1, so the magnitude of a sum stays below 2⁶³.
 const BOUND: f32 = (1_u32 << 30) as f32;
+
+/// The size of the integers in a sum.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Width {
+    Update,
+    Statistic,
+}
+
+impl Width {
+    pub(crate) fn words(self) -> usize {
+        match self {
+            Self::Update => 1,
+            Self::Statistic => wide::WORDS,
+        }
+    }
+
+    pub(crate) fn add(self, words: &mut [Word], terms: &[Word]) {
+        match self {
+            Self::Update => add(words, terms),
+            Self::Statistic => wide::add(words, Wide::read(terms)),
+        }
+    }
+
+    pub(crate) fn subtract(self, words: &mut [Word], terms: &[Word]) {
+        match self {
+            Self::Update => subtract(words, terms),
+            Self::Statistic => wide::add(words, Wide::read(terms).map(Wide::negated)),
+        }
+    }
+}
 
 /// Checks that an update can be summed. Clipping it instead would silently change the mean.
 ///
@@ -30,8 +61,8 @@ pub struct Sum {
 }
 
 impl Sum {
-    pub(crate) fn new(sites: Vec<u32>, mut words: Vec<Word>) -> Result<Self, Error> {
-        if words.split_off(words.len() - CHECK_WORDS) != [Word::default(); CHECK_WORDS] {
+    pub(crate) fn new(sites: Vec<u32>, mut words: Vec<Word>, width: Width) -> Result<Self, Error> {
+        if words.drain(words.len() - CHECK_ELEMENTS * width.words()..).any(|word| word != Word::default()) {
             return Err(Error::StillMasked);
         }
         Ok(Self { sites, words })
@@ -46,6 +77,11 @@ impl Sum {
     pub fn scaled(&self, factor: f64) -> impl Iterator<Item = f64> {
         let unit = factor / SCALE;
         self.integers().map(move |integer| integer as f64 * unit)
+    }
+
+    /// Returns a sum whose terms were [for statistics](crate::Terms::for_statistics).
+    pub fn statistics(&self) -> Vec<f64> {
+        Wide::read(&self.words).map(Wide::to_f64).collect()
     }
 
     pub(crate) fn integers(&self) -> impl Iterator<Item = i64> {
@@ -70,13 +106,13 @@ pub(crate) fn encode(words: &mut [Word], elements: &[f32], weight: f64) {
     words[elements.len()..].fill(Word::default());
 }
 
-pub(crate) fn add(words: &mut [Word], terms: &[Word]) {
+fn add(words: &mut [Word], terms: &[Word]) {
     for (word, term) in words.iter_mut().zip(terms) {
         *word = u64::from_le_bytes(*word).wrapping_add(u64::from_le_bytes(*term)).to_le_bytes();
     }
 }
 
-pub(crate) fn subtract(words: &mut [Word], terms: &[Word]) {
+fn subtract(words: &mut [Word], terms: &[Word]) {
     for (word, term) in words.iter_mut().zip(terms) {
         *word = u64::from_le_bytes(*word).wrapping_sub(u64::from_le_bytes(*term)).to_le_bytes();
     }

@@ -24,8 +24,10 @@ pub mod site;
 mod terms;
 #[cfg(test)]
 mod tests;
+mod wide;
 
 pub use error::Error;
 pub use fixed_point::{Sum, check_range};
 pub use message::MESSAGE_BYTES_MAX;
 pub use terms::{SITES_MAX, SITES_MIN, Terms, threshold};
+pub use wide::STATISTIC_MAX;

@@ -1,19 +1,20 @@
 //! Expands secrets into the masks that hide an update.
 
-use aegis::aegis256::Aegis256;
+use chacha20::ChaCha20Rng;
+use chacha20::rand_core::Rng;
 
 use crate::error::Error;
-use crate::fixed_point::{self, Word};
+use crate::fixed_point::Word;
 use crate::secrets::{PublicKey, Purpose, Secret};
 use crate::terms::Terms;
 
-/// A block stays in the L1 cache while all masks are applied to it. Its length is part of the protocol.
+/// A block stays in the L1 cache while all masks are applied to it.
 pub(crate) const BLOCK_WORDS: usize = 1024;
 
-/// A pseudorandom vector with a sign. Each block is the AEGIS-256 keystream whose nonce is the block's index.
+/// A pseudorandom vector with a sign. It is a ChaCha20 keystream, which takes constant time on every CPU.
 pub(crate) struct Mask {
-    key: [u8; 32],
-    next_block: u64,
+    /// Boxed, so that moving a mask leaves no copy of its key behind.
+    keystream: Box<ChaCha20Rng>,
     negative: bool,
 }
 
@@ -21,7 +22,7 @@ impl Mask {
     /// Returns the mask of a site's seed. It still hides an upload that arrives after the site's key was revealed.
     pub(crate) fn own(terms: &Terms, site: u32, seed: &Secret) -> Self {
         let key = seed.derive(terms, Purpose::OwnMask, [site, site]);
-        Self { key, next_block: 0, negative: false }
+        Self { keystream: Box::new(key.keystream()), negative: false }
     }
 
     /// Returns the mask of `site` that cancels the corresponding mask of `peer`.
@@ -34,31 +35,25 @@ impl Mask {
     ) -> Result<Self, Error> {
         let pair = [site.min(peer), site.max(peer)];
         let key = private.agree(peer, public)?.derive(terms, Purpose::PairwiseMask, pair);
-        Ok(Self { key, next_block: 0, negative: site < peer })
+        Ok(Self { keystream: Box::new(key.keystream()), negative: site < peer })
     }
 
     pub(crate) fn negated(self) -> Self {
         Self { negative: !self.negative, ..self }
     }
-
-    fn fill_next(&mut self, block: &mut [Word]) {
-        let nonce = bytemuck::cast([self.next_block.to_le(), 0, 0, 0]);
-        Aegis256::<16>::new(&self.key, &nonce).stream(block.as_flattened_mut());
-        self.next_block += 1;
-    }
 }
 
 /// Adds the next blocks of each mask to `words`. Only the last block of a vector may be short.
-pub(crate) fn apply(masks: &mut [Mask], words: &mut [Word]) {
-    let mut terms = [Word::default(); BLOCK_WORDS];
+pub(crate) fn apply(terms: &Terms, masks: &mut [Mask], words: &mut [Word]) {
+    let mut buffer = [Word::default(); BLOCK_WORDS];
     for block in words.chunks_mut(BLOCK_WORDS) {
-        let terms = &mut terms[..block.len()];
+        let buffer = &mut buffer[..block.len()];
         for mask in &mut *masks {
-            mask.fill_next(terms);
+            mask.keystream.fill_bytes(buffer.as_flattened_mut());
             if mask.negative {
-                fixed_point::subtract(block, terms);
+                terms.width.subtract(block, buffer);
             } else {
-                fixed_point::add(block, terms);
+                terms.width.add(block, buffer);
             }
         }
     }

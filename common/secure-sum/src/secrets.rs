@@ -2,13 +2,14 @@
 
 use std::fmt;
 
-use rand_chacha::ChaCha20Rng;
-use rand_chacha::rand_core::SeedableRng;
+use chacha20::ChaCha20Rng;
+use chacha20::rand_core::SeedableRng;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use ring::hkdf::{HKDF_SHA256, Salt};
-use ring::rand::{self, SystemRandom};
+use ring::rand::{SecureRandom, SystemRandom};
 use vsss_rs::Gf256;
 use x25519_dalek::StaticSecret;
+use zeroize::{Zeroize, Zeroizing};
 
 use crate::error::Error;
 use crate::terms::Terms;
@@ -26,51 +27,66 @@ pub(crate) enum Purpose {
 }
 
 /// A private key, a seed, a shared secret, or a share of one. It never appears in a log.
-pub(crate) struct Secret(pub(crate) [u8; 32]);
+///
+/// It is erased when it is dropped, and boxed so that moving it leaves no copy behind.
+pub(crate) struct Secret(pub(crate) Box<[u8; 32]>);
 
 impl Secret {
+    pub(crate) fn new(bytes: &[u8]) -> Self {
+        Self(Box::<[u8]>::from(bytes).try_into().expect("secrets and shares have 32 bytes"))
+    }
+
     pub(crate) fn random() -> Result<Self, Error> {
-        Ok(Self(rand::generate(&SystemRandom::new()).map_err(|_| Error::Entropy)?.expose()))
+        let mut secret = Self(Box::default());
+        SystemRandom::new().fill(&mut *secret.0).map_err(|_| Error::Entropy)?;
+        Ok(secret)
+    }
+
+    /// Returns the ChaCha20 keystream of this key, with a nonce of zero.
+    pub(crate) fn keystream(&self) -> ChaCha20Rng {
+        ChaCha20Rng::from_seed(*self.0)
     }
 
     pub(crate) fn public_key(&self) -> PublicKey {
-        x25519_dalek::PublicKey::from(&StaticSecret::from(self.0)).to_bytes()
+        x25519_dalek::PublicKey::from(&StaticSecret::from(*self.0)).to_bytes()
     }
 
     /// Returns the secret that this private key shares with `peer`.
     pub(crate) fn agree(&self, peer: u32, public: PublicKey) -> Result<Self, Error> {
-        let shared = StaticSecret::from(self.0).diffie_hellman(&public.into());
-        shared.was_contributory().then(|| Self(shared.to_bytes())).ok_or(Error::WeakKey(peer))
+        let shared = StaticSecret::from(*self.0).diffie_hellman(&public.into());
+        shared.was_contributory().then(|| Self::new(shared.as_bytes())).ok_or(Error::WeakKey(peer))
     }
 
     /// Returns a key that is bound to the terms, a purpose and an ordered pair of sites.
-    pub(crate) fn derive(&self, terms: &Terms, purpose: Purpose, sites: [u32; 2]) -> [u8; 32] {
-        let mut key = [0; 32];
+    pub(crate) fn derive(&self, terms: &Terms, purpose: Purpose, sites: [u32; 2]) -> Self {
+        let mut key = Self(Box::default());
         Salt::new(HKDF_SHA256, &terms.digest)
-            .extract(&self.0)
+            .extract(&*self.0)
             .expand(&[&[purpose as u8], sites.map(u32::to_le_bytes).as_flattened()], HKDF_SHA256)
-            .and_then(|output| output.fill(&mut key))
+            .and_then(|output| output.fill(&mut *key.0))
             .expect("the key is as long as the hash");
         key
     }
 
     /// Returns a share for each position in the roster. Any `threshold` of them determine the secret.
     pub(crate) fn split(&self, threshold: usize, holders: usize) -> Result<Vec<Self>, Error> {
-        let rng = ChaCha20Rng::from_seed(Self::random()?.0);
-        let shares =
-            Gf256::split_bytes(threshold, holders, self.0, rng).expect("the terms bound both numbers");
+        let shares = Gf256::split_bytes(threshold, holders, &self.0[..], Self::random()?.keystream());
+        let shares = Zeroizing::new(shares.expect("the terms bound both numbers"));
         // The first byte is the position plus one. The server knows it, so a holder cannot claim another.
-        Ok(shares.iter().map(|share| Self::from_slice(&share[1..])).collect())
+        Ok(shares.iter().map(|share| Self::new(&share[1..])).collect())
     }
 
     /// Recovers a secret from its shares, each with the position of its holder in the roster.
     pub(crate) fn combine<'a>(shares: impl Iterator<Item = (usize, &'a Self)>) -> Self {
         let shares = shares.map(|(position, share)| [&[position as u8 + 1], &share.0[..]].concat());
-        Self::from_slice(&Gf256::combine_bytes_iter(shares).expect("there are several distinct holders"))
+        let secret = Gf256::combine_bytes(&*Zeroizing::new(Vec::from_iter(shares)));
+        Self::new(&Zeroizing::new(secret.expect("there are several distinct holders")))
     }
+}
 
-    fn from_slice(bytes: &[u8]) -> Self {
-        Self(bytes.try_into().expect("secrets and shares have 32 bytes"))
+impl Drop for Secret {
+    fn drop(&mut self) {
+        self.0.zeroize();
     }
 }
 
@@ -89,24 +105,32 @@ pub(crate) struct SharePair {
 
 /// The key for the only message from one site to another. As it is used once, the nonce is constant.
 #[derive(Debug)]
-pub(crate) struct Envelope(LessSafeKey);
+pub(crate) struct Envelope(Secret);
 
 impl Envelope {
     pub(crate) fn new(terms: &Terms, shared: &Secret, sender: u32, recipient: u32) -> Self {
-        let key = shared.derive(terms, Purpose::Mail, [sender, recipient]);
-        Self(LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, &key).expect("the key has 32 bytes")))
+        Self(shared.derive(terms, Purpose::Mail, [sender, recipient]))
     }
 
     pub(crate) fn seal(self, shares: &SharePair) -> Sealed {
-        let mut bytes = [shares.seed.0, shares.mask_key.0].concat();
-        self.0.seal_in_place_append_tag(Self::nonce(), Aad::empty(), &mut bytes).expect("shares are short");
+        // The vector never grows, so the ciphertext overwrites the only copy of the shares.
+        let mut bytes = Vec::with_capacity(size_of::<Sealed>());
+        bytes.extend(shares.seed.0.iter().chain(&*shares.mask_key.0));
+        self.cipher()
+            .seal_in_place_append_tag(Self::nonce(), Aad::empty(), &mut bytes)
+            .expect("shares are short");
         bytes.try_into().expect("the tag has 16 bytes")
     }
 
-    pub(crate) fn open(self, mut sealed: Sealed) -> Option<SharePair> {
+    pub(crate) fn open(self, sealed: Sealed) -> Option<SharePair> {
+        let mut bytes = Zeroizing::new(sealed);
         let (seed, mask_key) =
-            self.0.open_in_place(Self::nonce(), Aad::empty(), &mut sealed).ok()?.split_at(32);
-        Some(SharePair { seed: Secret::from_slice(seed), mask_key: Secret::from_slice(mask_key) })
+            self.cipher().open_in_place(Self::nonce(), Aad::empty(), &mut *bytes).ok()?.split_at(32);
+        Some(SharePair { seed: Secret::new(seed), mask_key: Secret::new(mask_key) })
+    }
+
+    fn cipher(&self) -> LessSafeKey {
+        LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, &*self.0.0).expect("the key has 32 bytes"))
     }
 
     fn nonce() -> Nonce {

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use crate::error::Error;
-use crate::fixed_point::{self, Sum, Word};
+use crate::fixed_point::{Sum, Word};
 use crate::mask::{self, Mask};
 use crate::message::{self, PublicKeys, Roster};
 use crate::secrets::{Sealed, Secret};
@@ -37,7 +37,7 @@ impl Keys {
         let keys = PublicKeys::from_bytes(keys.try_into().map_err(|_| Error::Malformed("keys"))?);
         // A weak key in the roster would make all other sites drop out. Any private key detects one.
         for key in [keys.mail, keys.mask] {
-            Secret([1; 32]).agree(site, key)?;
+            Secret::new(&[1; 32]).agree(site, key)?;
         }
         message::enroll(&mut self.roster, site, keys)
     }
@@ -119,7 +119,7 @@ impl Uploads {
         if upload.len() != self.terms.upload_bytes() {
             return Err(Error::Malformed("upload"));
         }
-        fixed_point::add(&mut self.total, upload.as_chunks().0);
+        self.terms.width.add(&mut self.total, upload.as_chunks().0);
         self.survivors.insert(site);
         Ok(())
     }
@@ -157,12 +157,12 @@ impl Answers {
         if !self.uploads.survivors.contains(&site) || self.by_holder.contains_key(&site) {
             return Err(Error::Unexpected(site));
         }
-        let shares = message::read_list(answer, "answer")?;
+        let shares = message::read_list::<32>(answer, "answer")?;
         if !shares.keys().eq(&self.uploads.owners) {
             return Err(Error::Malformed("answer"));
         }
         self.by_holder
-            .insert(site, shares.into_iter().map(|(owner, share)| (owner, Secret(share))).collect());
+            .insert(site, shares.into_iter().map(|(owner, share)| (owner, Secret::new(&share))).collect());
         Ok(())
     }
 
@@ -173,9 +173,9 @@ impl Answers {
     pub fn close(self) -> Result<Sum, Error> {
         self.uploads.terms.check_count(self.by_holder.len())?;
         let mut masks = self.canceling_masks()?;
-        let Uploads { survivors, mut total, .. } = self.uploads;
-        mask::apply(&mut masks, &mut total);
-        Sum::new(survivors.into_iter().collect(), total)
+        let Uploads { terms, survivors, mut total, .. } = self.uploads;
+        mask::apply(&terms, &mut masks, &mut total);
+        Sum::new(survivors.into_iter().collect(), total, terms.width)
     }
 
     fn canceling_masks(&self) -> Result<Vec<Mask>, Error> {

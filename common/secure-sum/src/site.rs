@@ -6,11 +6,12 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use crate::error::Error;
-use crate::fixed_point::{self, Word};
+use crate::fixed_point::{self, Width, Word};
 use crate::mask::{self, BLOCK_WORDS, Mask};
 use crate::message::{self, PublicKeys, Roster};
 use crate::secrets::{Envelope, PublicKey, Secret, SharePair};
 use crate::terms::Terms;
+use crate::wide::Wide;
 
 /// A site that has sent its public keys, and waits for the roster.
 #[derive(Debug)]
@@ -99,8 +100,8 @@ impl Shared {
         update: &'a [f32],
         weight: f64,
     ) -> Result<(Masked, Upload<'a>), Error> {
-        let Self { terms, site, seed, mask_key, mut peers, mut held } = self;
-        if update.len() != terms.elements {
+        let terms = self.terms;
+        if (update.len(), Width::Update) != (terms.elements, terms.width) {
             return Err(Error::Malformed("update"));
         }
         // An update without weight would count toward the threshold, but hide nothing.
@@ -108,6 +109,32 @@ impl Shared {
             return Err(Error::Weight);
         }
         fixed_point::check_range(update)?;
+        let (masked, masks) = self.open(mail)?;
+        let block = vec![Word::default(); BLOCK_WORDS];
+        Ok((masked, Upload { terms, update, weight, masks, block, words_left: terms.words() }))
+    }
+
+    /// Step 3 of a sum [of statistics](Terms::for_statistics): returns their whole upload.
+    ///
+    /// # Errors
+    /// As [`Self::mask`].
+    pub fn mask_statistics(self, mail: &[u8], statistics: &[f64]) -> Result<(Masked, Vec<u8>), Error> {
+        let terms = self.terms;
+        if (statistics.len(), Width::Statistic) != (terms.elements, terms.width) {
+            return Err(Error::Malformed("statistics"));
+        }
+        let mut words = vec![Word::default(); terms.words()];
+        for (words, &statistic) in words.as_chunks_mut().0.iter_mut().zip(statistics) {
+            *words = Wide::from_f64(statistic)?.to_words();
+        }
+        let (masked, mut masks) = self.open(mail)?;
+        mask::apply(&terms, &mut masks, &mut words);
+        Ok((masked, words.into_flattened()))
+    }
+
+    /// Reads the mail, and returns a mask for each sender besides this site's own.
+    fn open(self, mail: &[u8]) -> Result<(Masked, Vec<Mask>), Error> {
+        let Self { terms, site, seed, mask_key, mut peers, mut held } = self;
         let mut masks = vec![Mask::own(&terms, site, &seed)];
         for (sender, sealed) in message::read_list(mail, "mail")? {
             let peer = peers.remove(&sender).ok_or(Error::Unexpected(sender))?;
@@ -115,13 +142,13 @@ impl Shared {
             masks.push(Mask::pairwise(&terms, site, &mask_key, sender, peer.mask_key)?);
         }
         terms.check_count(held.len())?;
-        let block = vec![Word::default(); BLOCK_WORDS];
-        Ok((Masked { terms, site, held }, Upload { update, weight, masks, block, words_left: terms.words() }))
+        Ok((Masked { terms, site, held }, masks))
     }
 }
 
 /// A masked update, which is computed block by block while it is sent.
 pub struct Upload<'a> {
+    terms: Terms,
     update: &'a [f32],
     weight: f64,
     masks: Vec<Mask>,
@@ -138,7 +165,7 @@ impl Upload<'_> {
         let block = &mut self.block[..self.words_left.min(BLOCK_WORDS)];
         let (elements, rest) = self.update.split_at(self.update.len().min(block.len()));
         fixed_point::encode(block, elements, self.weight);
-        mask::apply(&mut self.masks, block);
+        mask::apply(&self.terms, &mut self.masks, block);
         self.update = rest;
         self.words_left -= block.len();
         Some(block.as_flattened())
@@ -176,7 +203,7 @@ impl Masked {
             return Err(Error::Unexpected(unknown));
         }
         Ok(message::write_list(self.held.into_iter().map(|(owner, pair)| {
-            (owner, if survivors.contains_key(&owner) { pair.seed.0 } else { pair.mask_key.0 })
+            (owner, if survivors.contains_key(&owner) { *pair.seed.0 } else { *pair.mask_key.0 })
         })))
     }
 }

@@ -3,7 +3,7 @@
 use ring::digest;
 
 use crate::error::Error;
-use crate::fixed_point::{CHECK_WORDS, Word};
+use crate::fixed_point::{CHECK_ELEMENTS, Width, Word};
 
 /// The fewest sites in a sum. With two, each could subtract its own update to get the other's.
 pub const SITES_MIN: usize = 3;
@@ -23,6 +23,7 @@ pub struct Terms {
     pub(crate) digest: [u8; 32],
     pub(crate) cohort: usize,
     pub(crate) elements: usize,
+    pub(crate) width: Width,
     threshold: usize,
 }
 
@@ -43,9 +44,25 @@ impl Terms {
         }
         hash.update(run);
         let digest = hash.finish().as_ref().try_into().expect("SHA-256 has 32 bytes");
-        let terms = Self { digest, cohort, elements, threshold };
+        let terms = Self { digest, cohort, elements, width: Width::Update, threshold };
         terms.check_count(cohort)?;
         Ok(terms)
+    }
+
+    /// Like [`Self::new`], for the sum of statistics with this index.
+    ///
+    /// # Errors
+    /// As [`Self::new`].
+    pub fn for_statistics(
+        index: usize,
+        cohort: usize,
+        quorum: usize,
+        elements: usize,
+    ) -> Result<Self, Error> {
+        Ok(Self {
+            width: Width::Statistic,
+            ..Self::new(b"statistics", index as u64, cohort, quorum, elements)?
+        })
     }
 
     /// Returns the number of sites that each step needs.
@@ -59,7 +76,7 @@ impl Terms {
     }
 
     pub(crate) fn words(&self) -> usize {
-        self.elements + CHECK_WORDS
+        (self.elements + CHECK_ELEMENTS) * self.width.words()
     }
 
     /// Checks the number of sites that completed a step.

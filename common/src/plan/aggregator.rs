@@ -90,6 +90,12 @@ impl AggregatorSettings {
 }
 
 impl Plan {
+    /// Whether a custom rule must leave the model's statistics within the range of the clients' values. Runs that began
+    /// before format 12 continue without that limit.
+    pub fn bounds_statistics(&self) -> bool {
+        self.format >= 12 && self.aggregator.rule.as_ref().is_some_and(|rule| !rule.is_of_app())
+    }
+
     pub(super) fn check_aggregator(&self) -> Result<(), PlanError> {
         let Some(flag) = self.aggregator.flag() else { return Ok(()) };
         let AggregatorSettings { secure, rule, privacy } = &self.aggregator;

@@ -171,7 +171,8 @@ impl Plan {
     }
 
     fn check_clients(&self) -> Result<(), PlanError> {
-        let Clients { count, partition, held_out, feature_noise, sizes, shared_state: _ } = &self.clients;
+        let Clients { count, partition, held_out, feature_noise, sizes, shared_state: _, driven_by_app: _ } =
+            &self.clients;
         check_float("--client-holdout", *held_out, 0.0..=0.99)?;
         check_float("--feature-noise", *feature_noise, 0.0..=1e6)?;
         let workers = self.cluster.workers_max();

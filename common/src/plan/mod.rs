@@ -79,7 +79,7 @@ pub use self::{
 };
 
 /// The current version of the plan's file format.
-pub const FORMAT: u32 = 11;
+pub const FORMAT: u32 = 12;
 /// The oldest plan format that can be read.
 ///
 /// A plan is never upgraded. A plan without a schema does not gain one, and its data is read in the same way
@@ -190,13 +190,24 @@ pub struct Clients {
     /// Whether the workers share the clients' state outside the servers, as those of a Flower app do.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub shared_state: bool,
+    /// Whether the loop of a Flower app sends the clients their messages. The servers then hold only a placeholder.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub driven_by_app: bool,
 }
 
 impl Clients {
     /// Creates one client per worker, with a random IID partition of the data.
     pub fn one_per_worker(workers: u32) -> Self {
         let (partition, sizes) = (Partition::Iid, Vec::new());
-        Self { count: workers, partition, held_out: 0.0, feature_noise: 0.0, sizes, shared_state: false }
+        Self {
+            count: workers,
+            partition,
+            held_out: 0.0,
+            feature_noise: 0.0,
+            sizes,
+            shared_state: false,
+            driven_by_app: false,
+        }
     }
 }
 
@@ -648,7 +659,8 @@ impl Plan {
     /// Whether training is open-ended, so that it ends only when every worker has finished.
     pub fn is_open(&self) -> bool {
         let is_planned = self.training.share.is_none() || self.study.is_some();
-        let has_rounds = matches!(self.mode, Mode::Fedavg(_)) && is_planned;
+        let has_rounds =
+            matches!(&self.mode, Mode::Fedavg(fedavg) if is_planned || fedavg.rounds < ROUNDS_MAX);
         self.training.passes.is_infinite() && !has_rounds
     }
 

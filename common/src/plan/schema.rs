@@ -110,6 +110,11 @@ impl Plan {
 }
 
 impl Schema {
+    /// The number of features that the scale applies to, or 0 if there is none.
+    pub fn scaled_features(&self) -> usize {
+        self.scale.as_ref().map_or(0, |scale| scale.means.len())
+    }
+
     /// Returns a warning if a feature's differences are too small for float32 to resolve, as with nearby
     /// dates. This also affects the saved model, because its first layer has to subtract the feature means.
     pub fn precision_warning(&self) -> Option<String> {

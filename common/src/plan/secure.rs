@@ -2,6 +2,7 @@
 
 use super::{Plan, PlanError, SITES_MAX};
 use crate::codec::Codec;
+use crate::wire::SETUP_ELEMENTS_MAX;
 
 /// The fewest updates in a secure sum. Of two sites, each could compute the other's update.
 const SECURE_UPDATES_MIN: u32 = 3;
@@ -30,9 +31,9 @@ impl Plan {
             "needs at least 3 updates in each round; hint: set `--sites` and any `--quorum` to 3 or more"
         } else if self.codecs.push != Codec::F32 {
             "cannot compress masked updates; hint: remove `--push-codec`"
-        } else if self.data.schema.to_be_pooled {
-            "does not cover the feature statistics that each site would send; hint: use `--scale none`, and \
-             scale the features beforehand"
+        } else if self.data.schema.to_be_pooled && 2 * self.data.schema.scaled_features() > SETUP_ELEMENTS_MAX
+        {
+            "can standardize at most 32,768 features; hint: use `--scale none`, and scale the features beforehand"
         } else if self.aggregation.norm_max.is_some_and(|factor| factor < 2.0) {
             "reveals norms only to a factor of 2; hint: set `--norm-max` to 2 or more"
         } else if self

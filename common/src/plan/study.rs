@@ -27,6 +27,9 @@ pub struct Study {
     /// Whether this server passes each round's mean to another server, instead of applying it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_combiner: bool,
+    /// Whether the clients' learning rate replaces `{lr}` in the commands of the sites' scripts.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub sets_script_lr: bool,
 }
 
 impl Plan {
@@ -39,6 +42,11 @@ impl Plan {
     /// before format 10, each site has trained with its own values.
     pub fn pools_setup(&self) -> bool {
         self.study.is_some() && self.training.share.is_some() && self.format >= 10
+    }
+
+    /// The learning rate that the organizer has chosen for the sites' scripts, if any.
+    pub fn script_lr(&self) -> Option<f64> {
+        Some(self.mode.local()?.rate).filter(|_| self.study.is_some_and(|study| study.sets_script_lr))
     }
 
     /// Returns a study's number of rounds, or of server steps in fedbuff. Returns `None` if the run is not a

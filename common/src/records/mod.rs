@@ -26,5 +26,5 @@ pub use milestone::{InitialModel, Milestone};
 pub use overruns::StepTimeOverruns;
 pub use summary::{
     AccuracySpread, COMPLETED, ClientTally, LauncherSummary, Machine, PrivacySpent, PushCpuCosts, Summary,
-    ThroughputLimit, TimeFractions,
+    ThroughputLimit, TimeFractions, UpdateNorms,
 };

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::evaluation::Evaluation;
+use super::evaluation::{Evaluation, Metrics};
 use super::overruns::StepTimeOverruns;
 use crate::exit::FailureKind;
 use crate::metric::Metric;
@@ -120,6 +120,9 @@ pub struct Summary {
     /// How closely workers matched `--step-time`, summed over all workers.
     #[serde(skip_serializing_if = "StepTimeOverruns::is_empty")]
     pub step_time: StepTimeOverruns,
+    /// The norms of the applied updates in fedavg, without differential privacy or secure aggregation.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub update_norms: Option<UpdateNorms>,
     /// What a run with client-level differential privacy has spent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub privacy: Option<PrivacySpent>,
@@ -138,6 +141,19 @@ impl Summary {
     pub fn step_time_distortion(&self) -> Option<StepTimeOverruns> {
         self.step_time.distort_timings().then_some(self.step_time)
     }
+}
+
+/// The distribution of the L2 norms of updates, without their statistics, to two significant digits.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct UpdateNorms {
+    /// The 10th percentile.
+    pub p10: f32,
+    /// The 50th percentile.
+    pub median: f32,
+    /// The 90th percentile.
+    pub p90: f32,
+    /// The largest norm.
+    pub max: f32,
 }
 
 /// The (ε, δ) guarantee that holds for all models of a run together.
@@ -185,6 +201,9 @@ pub struct LauncherSummary {
     /// The final model's value of `metric`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub test_metric: Option<f64>,
+    /// The mean of the workers' results of `validate=` for the final model, if nothing else has evaluated it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub validation: Option<Metrics>,
     /// Seconds from the start of the launcher to the first step.
     pub launch_to_first_step_s: Option<f64>,
     /// The fraction of CPU time that the hypervisor gave to other virtual machines.

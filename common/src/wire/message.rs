@@ -714,6 +714,9 @@ pub struct WorkerReport {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[derive(Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize)]
 pub struct ServerMeter {
+    /// Identifies the process that has counted, because one that replaces it starts from zero.
+    #[serde(skip)]
+    pub process: u64,
     /// Gradient bytes received, after compression.
     pub payload_up: u64,
     /// Parameter bytes sent, after compression.

@@ -46,7 +46,7 @@ pub use script::{
     ControlRequest, ControlResponse, Fetch, ModelVariable, POST_KEY_BYTES_MAX, POST_KEYS_MAX,
     POST_VALUE_BYTES_MAX, POSTS_BYTES_MAX, PublicationId, RankNotice, STATE_BYTES_MAX, StageInfo, WorkCounts,
 };
-pub use setup::{SETUP_CALLS_MAX, SETUP_ELEMENTS_MAX, SetupAnswer, SetupCall};
+pub use setup::{SETUP_CALLS_MAX, SETUP_ELEMENTS_MAX, SetupAnswer, SetupCall, SumReply, SumRequest, SumStep};
 pub use status::{
     BlockedPull, CheckpointStatus, CompletedCheckpoint, Phase, ReplicaStatus, ShardStatus, Status,
     StudyProgress, Traffic, WorkerState, WorkerStatus,
@@ -57,7 +57,7 @@ pub use study::{
 };
 
 /// The version of the wire protocol. Peers with a different version are rejected.
-pub const PROTOCOL: u16 = 40;
+pub const PROTOCOL: u16 = 41;
 /// The maximum size of a header in bytes, excluding [its rows](Body::row_bytes). This is enough for a plan
 /// with the maximum number of variables.
 pub const HEADER_BYTES_MAX: usize = 32 << 20;

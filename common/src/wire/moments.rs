@@ -6,6 +6,7 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
+use super::SetupCall;
 use crate::plan::{FeatureScale, Schema};
 
 /// The mean and the variance of each feature over a set of training examples.
@@ -49,6 +50,35 @@ impl Moments {
         self.counts.get(input).is_some_and(|&count| count > 0)
     }
 
+    /// The first of the two calls that pool moments under masks.
+    pub fn call_for_means(&self) -> SetupCall {
+        self.call(|input| self.means[input])
+    }
+
+    /// The second call, given the result of the first.
+    pub fn call_for_variances(&self, pooled_means: &SetupCall) -> SetupCall {
+        let center = |input| feature_mean(pooled_means, input).unwrap_or_default();
+        self.call(|input| self.variances[input] + (self.means[input] - center(input)).powi(2))
+    }
+
+    /// The moments in the results of those calls. Their examples are unknown, so each count is 0 or 1.
+    pub fn from_results(features: usize, means: &SetupCall, variances: &SetupCall) -> Self {
+        let (counts, (means, variances)) = (0..features)
+            .map(|input| feature_mean(means, input).zip(feature_mean(variances, input)))
+            .map(|moments| (u64::from(moments.is_some()), moments.unwrap_or_default()))
+            .unzip();
+        Self { examples: 1, counts, means, variances }
+    }
+
+    /// A call has only one weight, so each feature adds the fraction of the examples that have a value for it.
+    fn call(&self, value: impl Fn(usize) -> f64) -> SetupCall {
+        let (inputs, weight) = (0..self.counts.len(), self.examples as f64);
+        let pair = |input: usize| [1.0, value(input)].map(|x| x * (self.counts[input] as f64 / weight));
+        let (shape, elements) = (vec![inputs.len() as u64, 2], inputs.flat_map(pair).collect());
+        let call = SetupCall::Mean { shape, weight, elements };
+        if self.counts.iter().any(|&count| count > 0) { call } else { call.withheld() }
+    }
+
     /// Erases the moments of these features.
     pub fn withhold(&mut self, inputs: impl IntoIterator<Item = usize>) {
         for input in inputs {
@@ -80,4 +110,11 @@ impl Moments {
             deviations: self.variances.iter().map(|variance| libm::sqrt(variance.max(0.0)) as f32).collect(),
         }
     }
+}
+
+/// The mean of one feature in the result of [`Moments::call`], unless no site has it.
+fn feature_mean(result: &SetupCall, input: usize) -> Option<f64> {
+    let SetupCall::Mean { elements, .. } = result else { return None };
+    let &[fraction, product] = elements.as_chunks().0.get(input)?;
+    (fraction > 0.0).then(|| product / fraction)
 }

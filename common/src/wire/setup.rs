@@ -35,6 +35,32 @@ pub struct SetupAnswer {
     pub agreed: Option<SetupCall>,
     /// Until then, another member's call that does not match, without its data.
     pub rival: Option<SetupCall>,
+    /// Under secure aggregation, the step of the call's sum that waits for this member.
+    pub request: Option<SumRequest>,
+}
+
+/// Asks a site for its part in one step of a masked sum.
+#[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
+pub struct SumRequest {
+    /// Tells this step from those of other attempts, also after the server has restarted.
+    pub id: u64,
+    pub step: SumStep,
+}
+
+/// What a site must send, with the server's message of `windlass-secure-sum`.
+#[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
+pub enum SumStep {
+    Keys { site: u32, cohort: u32, quorum: u32 },
+    Shares { roster: Vec<u8> },
+    Upload { mail: Vec<u8> },
+    Answer { survivors: Vec<u8> },
+}
+
+/// A site's reply to the [`SumRequest`] with the same id.
+#[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
+pub struct SumReply {
+    pub id: u64,
+    pub message: Vec<u8>,
 }
 
 impl SetupCall {
@@ -49,6 +75,22 @@ impl SetupCall {
         match self {
             Self::Mean { shape, .. } => {
                 Self::Mean { shape: shape.clone(), weight: 0.0, elements: Vec::new() }
+            }
+            other => other.clone(),
+        }
+    }
+
+    /// Whether this is a mean with data.
+    pub fn contributes(&self) -> bool {
+        matches!(self, Self::Mean { weight, .. } if *weight > 0.0)
+    }
+
+    /// This call with zeros in place of its data. It reveals only whether it [contributes](Self::contributes).
+    #[must_use]
+    pub fn blank(&self) -> Self {
+        match self {
+            Self::Mean { shape, elements, .. } if self.contributes() => {
+                Self::Mean { shape: shape.clone(), weight: 1.0, elements: vec![0.0; elements.len()] }
             }
             other => other.clone(),
         }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use rkyv::{Archive, Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3;
 
-use super::setup::{SetupAnswer, SetupCall};
+use super::setup::{SetupAnswer, SetupCall, SumReply};
 use super::status::{Status, WorkerState, by_name, from_names};
 use crate::ids::WorkerId;
 use crate::metric::{ACCURACY, AUC, Direction, LOSS, Metric};
@@ -111,7 +111,13 @@ pub enum RegistryMessage {
     /// Reports the member's activity in a run, and asks for the state of the current run.
     Poll { run: String, activity: SiteActivity },
     /// Asks for the result of the setup call at this position. It replaces polling until training begins.
-    Setup { run: String, index: u32, call: Option<SetupCall>, activity: SiteActivity },
+    Setup {
+        run: String,
+        index: u32,
+        call: Option<SetupCall>,
+        reply: Option<SumReply>,
+        activity: SiteActivity,
+    },
     /// The response to that.
     SetupResult(SetupAnswer),
     /// The response to every request that has no other.

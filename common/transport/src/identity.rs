@@ -12,6 +12,7 @@ use rustls::pki_types::pem::{self, PemObject, SectionKind};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use webpki::{EndEntityCert, KeyUsage, anchor_from_trusted_cert};
 use windlass_common::exit::Exit;
+use zeroize::Zeroizing;
 
 use crate::ciphers;
 use crate::role::Role;
@@ -187,11 +188,11 @@ fn format_duration(seconds: u64) -> String {
 pub struct Identity {
     role: Role,
     certificate: CertificateDer<'static>,
-    key: PrivateKeyDer<'static>,
+    key: Zeroizing<PrivateKeyDer<'static>>,
     /// The run's CA certificate, against which peers are verified.
     authority: CertificateDer<'static>,
     /// The text that the identity was parsed from, which includes the private key.
-    pem: String,
+    pem: Zeroizing<String>,
     /// The file that the identity was loaded from, if any.
     file: Option<PathBuf>,
 }
@@ -207,7 +208,7 @@ impl Clone for Identity {
         Self {
             role: self.role,
             certificate: self.certificate.clone(),
-            key: self.key.clone_key(),
+            key: self.key.clone_key().into(),
             authority: self.authority.clone(),
             pem: self.pem.clone(),
             file: self.file.clone(),
@@ -248,7 +249,7 @@ impl Identity {
         check_key(&certificate, &key)?;
         check_certificate(&certificate, &authority, UnixTime::now())?;
         let role = role_of(&certificate)?;
-        Ok(Self { role, certificate, key, authority, pem: text.to_owned(), file: None })
+        Ok(Self { role, certificate, key: key.into(), authority, pem: text.to_owned().into(), file: None })
     }
 
     /// Loads and validates an identity file, and logs a warning if other users can read it.
@@ -270,7 +271,7 @@ impl Identity {
 
     /// The certificate that has replaced this one in its file, if it is for the same key and role.
     pub(crate) fn renewed_certificate(&self) -> Option<CertificateDer<'static>> {
-        let text = std::fs::read_to_string(self.file.as_ref()?).ok().filter(|text| *text != self.pem)?;
+        let text = std::fs::read_to_string(self.file.as_ref()?).ok().filter(|text| *text != *self.pem)?;
         let renewed = Self::from_pem(&text).ok()?;
         (renewed.role == self.role && renewed.key == self.key).then_some(renewed.certificate)
     }

@@ -2,8 +2,8 @@
 //! algorithm 1 with flat clipping and the fixed denominator).
 
 use anyhow::{anyhow, ensure};
-use rand_chacha::ChaCha20Rng;
-use rand_chacha::rand_core::SeedableRng;
+use chacha20::ChaCha20Rng;
+use chacha20::rand_core::SeedableRng;
 use rand_distr::{Bernoulli, Distribution, Normal};
 use ring::rand::SystemRandom;
 use windlass_common::ids::ClientId;

@@ -1,6 +1,7 @@
 //! Measures the traffic exchanged with workers and the busy time of shards.
 
 use std::collections::BTreeMap;
+use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -13,6 +14,8 @@ use windlass_transport::{Connection, Role};
 /// A server's traffic and timing measurements since its process started.
 #[derive(Debug, Default)]
 pub(crate) struct Meters {
+    /// Its random key identifies these counters.
+    identity: RandomState,
     traffic: Mutex<WorkerTraffic>,
     /// The total busy time of this server's shards, in nanoseconds.
     shard_busy_ns: AtomicU64,
@@ -58,6 +61,7 @@ impl Meters {
         let published = self.published_bytes.load(Ordering::Relaxed);
         let node_sums = self.node_sum_bytes.load(Ordering::Relaxed);
         ServerMeter {
+            process: self.identity.hash_one(()),
             shards_us: self.shard_busy_ns.load(Ordering::Relaxed) / 1000,
             published,
             node_sums,

@@ -11,6 +11,8 @@ use windlass_common::records::{
 };
 use windlass_common::wire::{Status, StopReason, WorkerReport};
 
+use super::measurements::Measurements;
+
 /// The cumulative statistics of a run. Pushes, steps and examples are counted on shard 0, and staleness over
 /// all shards.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -61,6 +63,8 @@ pub(crate) struct RunTally {
     /// recount omits them.
     #[serde(default, skip_serializing_if = "StepTimeOverruns::is_empty")]
     step_time: StepTimeOverruns,
+    #[serde(default)]
+    pub(super) measured: Measurements,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -300,12 +304,13 @@ impl RunTally {
             steps_per_s: per_second(steps, 1),
             examples_per_s: per_second(self.examples, first_examples),
             train_loss: status.loss,
-            payload_bytes_up: status.meter.payload_up,
-            payload_bytes_down: status.meter.payload_down,
-            wire_bytes_up: status.meter.training_wire_up(),
-            wire_bytes_down: status.meter.wire_down,
-            shared_memory_bytes: status.meter.shared_memory,
-            node_sum_bytes: status.meter.node_sums,
+            payload_bytes_up: self.measured.bytes(|it| it.totals.payload_bytes_up),
+            payload_bytes_down: self.measured.bytes(|it| it.totals.payload_bytes_down),
+            wire_bytes_up: self.measured.bytes(|it| it.totals.wire_bytes_up),
+            wire_bytes_down: self.measured.bytes(|it| it.totals.wire_bytes_down),
+            shared_memory_bytes: self.measured.bytes(|it| it.shared_memory),
+            node_sum_bytes: self.measured.bytes(|it| it.node_sums),
+            update_norms: self.measured.update_norms(),
             staleness_mean: self.staleness_mean(),
             staleness_p95: self.staleness_p95(),
             idle_share: workers.iter().map(|(_, r)| idle(r)).collect(),

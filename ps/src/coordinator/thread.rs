@@ -317,6 +317,7 @@ impl CoordinatorThread {
                     {
                         self.at_cut.settled = self.tally.clone();
                     }
+                    Event::ServerMetrics { meter, .. } => self.tally.measured.add_meter(meter),
                     Event::Report { report: Report::RestartPoint { .. }, .. } => {
                         self.at_restart_point = self.tally.clone();
                     }
@@ -383,6 +384,10 @@ impl CoordinatorThread {
         self.report_to_study(StudyReport::Event { line, examples: self.tally.examples() });
     }
 
+    fn counters(&self) -> RunCounters {
+        RunCounters { tally: self.tally.clone(), logged: self.logged.clone() }
+    }
+
     fn report_to_study(&self, report: StudyReport) {
         if let Some(study) = &self.study {
             study.send(report);
@@ -442,8 +447,7 @@ impl CoordinatorThread {
     fn compact_log(&mut self) {
         self.log.finish_compaction(false);
         if self.log.needs_compaction() {
-            let counters = RunCounters { tally: self.tally.clone(), logged: self.logged.clone() };
-            self.log_event(counters.to_event());
+            self.log_event(self.counters().to_event());
             self.log.start_compaction();
         }
     }

@@ -14,7 +14,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 use windlass_common::exit::Exit;
 use windlass_common::ids::WorkerId;
-use windlass_common::plan::{Mode, Plan, Schema};
+use windlass_common::plan::{Mode, Plan};
 use windlass_common::wire::{Body, Envelope, HEADER_BYTES_MAX, Header, Moments, Reject, Site};
 use windlass_process::{Failure, OrExit};
 use windlass_ps_core::coordinator::{StudySize, waiting_for_sites};
@@ -99,9 +99,6 @@ pub async fn pool_site_statistics<T>(
             outlier_warnings(&plan.data.schema.input_columns(), &usable)
                 .iter()
                 .for_each(|warning| notify(warning));
-            if !plan.is_combiner() {
-                coverage_warning(&plan.data.schema, &usable).inspect(|warning| notify(warning));
-            }
             break Vec::from_iter(usable.into_iter().map(|(_, moments)| moments.clone()));
         }
         let absent = Vec::from_iter(members.iter().copied().filter(|site| moments_of(site).is_none()));
@@ -125,24 +122,6 @@ pub async fn pool_site_statistics<T>(
     };
     collector.connections.close("the plan is complete");
     completed
-}
-
-/// Warns of numeric features for which no site has sent statistics.
-fn coverage_warning(schema: &Schema, sites: &[(&Site, &Moments)]) -> Option<String> {
-    let (columns, indicators) = (schema.input_columns(), schema.indicators());
-    let is_uncovered = |input: &usize| {
-        indicators.binary_search(input).is_err() && !sites.iter().any(|(_, moments)| moments.covers(*input))
-    };
-    let uncovered =
-        Vec::from_iter((0..columns.len()).filter(is_uncovered).map(|input| columns[input].as_str()));
-    (!uncovered.is_empty()).then(|| {
-        format!(
-            "warning: no site has enough rows to send statistics of these columns, so the sample decides \
-             their scaling: {} [too-few-rows]\n\
-             hint: start another run without them, or with sites that set a lower `--min-rows`",
-            uncovered.join(", ")
-        )
-    })
 }
 
 /// Warns of features that vary so much more at one site that scaling would flatten them at the others.
@@ -181,7 +160,7 @@ impl<'a> MomentsCollector<'a> {
     fn new(endpoint: &'a Endpoint, plan: &Plan) -> Self {
         let (connections, (moments_sender, moments_receiver)) =
             (Arc::new(ConnectionTable::new(plan)), mpsc::channel(QUEUED_MOMENTS_MAX));
-        let feature_count = plan.data.schema.scale.as_ref().map_or(0, |scale| scale.means.len());
+        let feature_count = plan.data.schema.scaled_features();
         Self {
             endpoint,
             plan: plan.to_text(),

@@ -35,7 +35,17 @@ NORMALIZE_HINT = (
     "windlass.mean() of the total weight"
 )
 
-Kind = Literal["batches", "datasets", "draws", "frozen", "loss factors", "loads", "streams", "whole loaders"]
+Kind = Literal[
+    "batches",
+    "client weights",
+    "datasets",
+    "draws",
+    "frozen",
+    "loss factors",
+    "loads",
+    "streams",
+    "whole loaders",
+]
 _records: dict[str, dict[str, Any]] = {}
 
 
@@ -191,6 +201,13 @@ def _differences(link: Launcher, own: dict[str, Any], first: dict[str, Any]) -> 
             "differs from that of the joined batch, as it does under DDP"
         )
         yield Difference("loss-normalization", problem, NORMALIZE_HINT)
+    if any(ours != theirs for ours, theirs in pairs("client weights")):
+        yield Difference(
+            "different-weights",
+            "the clients load different weights, but those of worker 0 replace the global model, whereas in "
+            "a study each site's would be a part of its next update",
+            "to control what each client starts from and sends, use windlass.train_clients()",
+        )
     if any(ours > theirs for ours, theirs in pairs("loads")):
         problem = f"{worker} loaded weights when worker 0 did not, so they did not replace those of the run"
         yield Difference(

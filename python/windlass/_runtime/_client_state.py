@@ -1,4 +1,4 @@
-"""Retains `config["state"]` for the clients of `train_clients`."""
+"""Decides which version of its state a client continues from, in each kind of run."""
 
 from pathlib import Path
 from typing import Any
@@ -11,6 +11,8 @@ from ._round_log import EVENTS_FILE, RoundLog, oldest_checkpoint_round
 State = dict[str, Any]
 _DIRECTORY = "client-state"
 _EMPTY = _tree.dumps({})
+# How many rounds a study's checkpoint may lag behind, without a site losing its state if the server restarts.
+_SITE_ROUNDS = 8
 
 
 def serialize(state: State, client: int) -> bytes:
@@ -26,20 +28,6 @@ def serialize(state: State, client: int) -> bytes:
         ) from error
 
 
-class StatesInMemory:
-    """The states of a script that runs without the launcher."""
-
-    def __init__(self) -> None:
-        self._states: dict[int, bytes] = {}
-
-    def load(self, client: int, round_: int) -> State:
-        state: State = _tree.loads(self._states.get(client, _EMPTY))
-        return state
-
-    def save(self, client: int, round_: int, state: bytes) -> None:
-        self._states[client] = state
-
-
 class StatesByRound:
     """The states in fedavg. A client continues from the last round in which its update counted.
 
@@ -49,19 +37,18 @@ class StatesByRound:
 
     def __init__(self, run_directory: Path) -> None:
         self._run_directory, self._log = run_directory, RoundLog(run_directory)
-        self._files = StateVersions(run_directory / _DIRECTORY)
+        self._files = StateVersions(run_directory / _DIRECTORY, self._log.has_counted)
         self._is_first_call = True
 
     def load(self, client: int, round_: int) -> State:
-        if versions := self._files.versions(client):
-            self._log.refresh()
-        version = self._valid_version(client, versions, before=round_)
-        return {} if version is None else self._files.read(client, version)
+        if not self._files.versions(client):
+            return {}
+        self._log.refresh()
+        return self._files.read(client, before=round_)
 
     def save(self, client: int, round_: int, state: bytes) -> None:
         is_first_call, self._is_first_call = self._is_first_call, False
-        versions = self._files.versions(client)
-        if not versions and state == _EMPTY:
+        if state == _EMPTY and not self._files.versions(client):
             return
         _check_shared(self._run_directory)
         if is_first_call and round_ > 0 and not self._files.directory.exists():
@@ -71,13 +58,8 @@ class StatesByRound:
                 hint="copy that directory together with the checkpoints",
             )
         self._files.write(client, round_, state)
-        earliest = min(round_, oldest_checkpoint_round(self._run_directory))
         self._log.refresh()
-        needed = self._valid_version(client, versions, before=earliest)
-        self._files.remove(client, (v for v in versions if v < earliest and v != needed))
-
-    def _valid_version(self, client: int, versions: list[int], before: int) -> int | None:
-        return next((v for v in versions if v < before and self._log.has_counted(client, v)), None)
+        self._files.prune(client, min(round_, oldest_checkpoint_round(self._run_directory)))
 
 
 class LatestStates:
@@ -87,7 +69,7 @@ class LatestStates:
         self._run_directory, self._files = run_directory, StateVersions(run_directory / _DIRECTORY)
 
     def load(self, client: int, round_: int) -> State:
-        state = self._files.read(client, 0)
+        state = self._files.read(client, before=1)
         if state and round_ == 0:
             warn(
                 "lost-client-state",
@@ -103,7 +85,33 @@ class LatestStates:
             self._files.write(client, 0, state)
 
 
-ClientStates = StatesInMemory | StatesByRound | LatestStates
+class SiteStates:
+    """The state of a site's one client, which is saved as client 0 whatever its number in the study."""
+
+    def __init__(self, run_directory: Path) -> None:
+        self._files = StateVersions(run_directory / _DIRECTORY)
+
+    def next_round(self) -> int:
+        """Counts the client's updates, for fedbuff."""
+        return max(self._files.versions(0), default=-1) + 1
+
+    def load(self, round_: int) -> State:
+        versions = self._files.versions(0)
+        if 0 < round_ <= min(versions, default=0) and versions[0] > round_ + _SITE_ROUNDS:
+            warn(
+                "lost-client-state",
+                f"the study has returned to round {round_}, for which this site no longer has a state",
+                hint="if the algorithm depends on it, ask the organizer for another run",
+            )
+        self.undo(round_)
+        return self._files.read(0, before=round_)
+
+    def save(self, round_: int, state: bytes) -> None:
+        self._files.write(0, round_, state)
+        self._files.prune(0, round_ - _SITE_ROUNDS)
+
+    def undo(self, round_: int) -> None:
+        self._files.rewind(0, round_)
 
 
 def _check_shared(run_directory: Path) -> None:

@@ -19,7 +19,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from .. import _errors
-from .._errors import refused, with_hint
+from .._errors import refused, warn, with_hint
 from .._state import _random
 from .._state._table import Wanted
 from .._windlass import Client, Refused, StudyComplete, WindlassError
@@ -195,8 +195,8 @@ class Launcher(Hello):
             )
         if self.is_site and options.get("share") != "updates":
             raise refused(
-                "a site cannot use train_clients() or a Flower app",
-                hint="train one model in the script's own loop, with a join() or windlass.keras.Share",
+                "a site cannot run a Flower app",
+                hint="pass the function that trains its client to windlass.train_clients()",
             )
         _names.check(self)
         self.setup.on_join(options.get("examples", 0))
@@ -249,9 +249,18 @@ def _claim(path: str) -> None:
 
 def _metrics_message(result: Any) -> dict[str, Any]:
     """Converts the result of `evaluate`, an accuracy or a dict of metrics, to the launcher's format."""
+    if isinstance(result, tuple):
+        # Only a study needs the number of examples.
+        result, _ = result
     named = dict(result) if isinstance(result, Mapping) else {"accuracy": result}
     numbers = {str(name): float(value) for name, value in named.items()}
     finite = {name: value for name, value in numbers.items() if math.isfinite(value)}
+    for name in sorted(numbers.keys() - finite.keys()):
+        warn(
+            "invalid-metric",
+            f"evaluate= returned NaN or infinity for {name}, so that value is omitted",
+            hint="check the model and the evaluation data",
+        )
     standard: dict[str, Any] = {name: finite.pop(name) for name in ("accuracy", "loss") if name in finite}
     return {**standard, "metrics": finite}
 

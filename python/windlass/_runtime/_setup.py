@@ -38,7 +38,7 @@ class Setup:
             return np.full(value.shape, np.nan)
         warn(
             "local-mean",
-            "windlass.mean() returns this site's own value, because no site has contributed one",
+            "windlass.mean() returns this site's own value, because too few sites have contributed one",
             hint="pass the number of rows as weight=, or lower `--min-rows`, and start another run",
         )
         return value

@@ -76,6 +76,8 @@ def load_into(replica: Replica, path: Path, required: list[str], hint: str = _IN
         stored = replica.with_own_names(read(path))
     except READ_ERRORS as error:
         raise refused(f"cannot read the model in {path}: {error}", hint=hint) from error
+    # A file of `windlass describe` also has the state that the servers give to scripts.
+    stored.pop("windlass.state", None)
     own = replica.outline() | replica.read(replica.local)
     # torch.compile adds this to every name.
     stored = {name if name in own else name.replace("_orig_mod.", ""): a for name, a in stored.items()}

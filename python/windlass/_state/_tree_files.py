@@ -2,7 +2,7 @@
 
 import contextlib
 import os
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
@@ -50,6 +50,11 @@ class TreeFiles:
 class StateVersions(TreeFiles):
     """The numbered versions of each federated client's state, to any of which the run may roll back."""
 
+    def __init__(self, directory: Path, is_valid: Callable[[int, int], bool] = lambda *_: True) -> None:
+        """`is_valid` takes a client and a version, and says whether its update has counted."""
+        super().__init__(directory)
+        self._is_valid = is_valid
+
     def clients(self) -> list[int]:
         """Returns the clients that have saved a state."""
         return self._numbers("")
@@ -58,12 +63,22 @@ class StateVersions(TreeFiles):
         """Returns a client's versions, the newest first."""
         return self._numbers(str(client))[::-1]
 
-    def read(self, client: int, version: int) -> dict[str, Any]:
-        """Returns a version, or an empty state if it does not exist."""
-        return self._read(f"{client}/{version}") or {}
+    def read(self, client: int, before: int) -> dict[str, Any]:
+        """Returns the newest valid version before this one, or else an empty state."""
+        version = self._newest_valid(client, before)
+        return {} if version is None else self._read(f"{client}/{version}") or {}
 
     def write(self, client: int, version: int, serialized: bytes) -> None:
         self._write_bytes(f"{client}/{version}", serialized)
 
-    def remove(self, client: int, versions: Iterable[int]) -> None:
-        self._remove(f"{client}/{version}" for version in versions)
+    def rewind(self, client: int, version: int) -> None:
+        """Removes this version and all later ones."""
+        self._remove(f"{client}/{saved}" for saved in self.versions(client) if saved >= version)
+
+    def prune(self, client: int, earliest: int) -> None:
+        """Removes the versions that `read` does not need for `earliest` or anything later."""
+        needed = self._newest_valid(client, earliest)
+        self._remove(f"{client}/{saved}" for saved in self.versions(client) if needed != saved < earliest)
+
+    def _newest_valid(self, client: int, before: int) -> int | None:
+        return next((v for v in self.versions(client) if v < before and self._is_valid(client, v)), None)

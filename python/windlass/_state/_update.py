@@ -12,7 +12,7 @@ NamedArrays = dict[str, NDArray[Any]]
 
 @dataclass
 class Update:
-    """An update as a custom aggregation rule gets it. docs/guides/custom-aggregation.md lists the fields."""
+    """An update as a custom rule gets it. docs/guides/federated-algorithms.md lists the fields."""
 
     round: int
     client: int

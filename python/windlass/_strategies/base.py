@@ -45,7 +45,7 @@ class Strategy(abc.ABC):
         self.epoch_examples = 0
         # Takes the examples that no step has reported, such as those of a step that a scaler skipped.
         self.take_unreported: Callable[[], int] = lambda: 0
-        # Evaluates the replica on held-out data, in fedavg and fedbuff.
+        # Evaluates the replica on held-out data, in federated modes.
         self.validate: Callable[[], Any] | None = None
         self.is_finished = False
         # Whether the script may hold gradients for its next step. No checkpoint or snapshot has those.

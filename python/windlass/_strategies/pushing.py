@@ -462,7 +462,8 @@ class Pushing(Strategy):
         self._has_no_more_steps = step is None
 
     def _stop_if_asked(self) -> None:
-        if self._has_no_more_steps and self.client.is_federation() and not self.client.is_idle():
+        is_cut_short = self._has_no_more_steps and self.client.is_open() and not self.client.is_idle()
+        if is_cut_short and self.client.is_federation():
             warn(
                 "ignored-steps",
                 "too few sites are still training for a quorum, so the remaining steps of worker "

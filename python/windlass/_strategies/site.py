@@ -11,7 +11,9 @@ from numpy.typing import NDArray
 from .._errors import warn
 from .._runtime._federation import cannot_validate, exit_after_study
 from .._state import _model_file
+from .._state._layout import Flat
 from .._state._local_tensors import warn_if_untrained
+from .._state._measures import is_finite
 from .._state._progress import Loop, Place, Position
 from .._windlass import StudyComplete, WindlassError
 from .scaling import SiteScaling
@@ -105,6 +107,8 @@ class Site(Updates):
     def safe_point(self, place: Place) -> None:
         if self.progress.position(place) != self._snapshot_position:
             super().safe_point(place)
+        elif place == Place.BATCH:
+            self._edits.check()
 
     def _match_snapshot(self, position: Position, snapshot: dict[str, Any]) -> tuple[Position, bool]:
         if snapshot and (self._has_epoch_rounds or position.place == Place.BATCH):
@@ -130,14 +134,33 @@ class Site(Updates):
             self._check_not_complete()
             super()._synchronize(is_last)
 
+    def push_update(self, delta: Flat, examples: int, loss: float, work: int | None) -> bool:
+        """Ends a round with a complete update. Returns False if that is known not to have counted."""
+        places, applied = self.variables.places, self.client.applied_rounds()
+        changed = [name for name in self.variables.statistics if delta[places[name]].any()]
+        self._constants.release(changed)
+        if self._protected:
+            self._protected = {name: found for name, found in self._protected.items() if name not in changed}
+        self._pushed_work, self._is_update_lost = work, not is_finite(delta)
+        with self._unless_complete():
+            self._check_not_complete()
+            self._push([delta], examples, loss)
+            if applied is not None and not self._has_no_more_steps:
+                self._is_update_lost |= self.client.applied_rounds() == applied
+            self.load_pulled()
+            self._after_pull()
+        return not self._is_update_lost
+
     def _after_pull(self) -> None:
         if self.client.take_rejection():
+            self._is_update_lost = True
             warn(
                 "rejected-update",
                 "the server rejected this site's update, because it was far larger than those of the others",
                 hint="check the learning rate and the scale of the data",
             )
         if self.client.take_lateness():
+            self._is_update_lost = True
             warn(
                 "late-update",
                 "an update of this site arrived after its round had closed, so it does not count",

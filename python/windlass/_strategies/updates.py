@@ -13,8 +13,10 @@ from .._state import _model_file
 from .._state._layout import Flat
 from .._state._local_tensors import SITE_DIRECTORY, LocalTensors
 from .._state._measures import is_finite
+from .._state._progress import Place
 from .._state._replica import Loss, Named, Replica
 from .pushing import Pushing
+from .round_edits import RoundEdits
 from .spikes import SpikeCheck
 
 # Outside async and ssp, a worker continues after a background push from a weighted mean of its parameters and
@@ -51,6 +53,7 @@ class Updates(Pushing):
         )
         checks_first = replica.is_copy and not self._takes_local_steps
         self._spikes = None if is_plain_average or launcher.size == 1 else SpikeCheck(checks_first)
+        self._edits = RoundEdits(launcher, replica)
         directory = SITE_DIRECTORY if launcher.is_site else f"worker-{launcher.rank}.local"
         self._local_tensors = LocalTensors(replica, launcher.directory / directory)
         # The local tensors that an earlier process of this worker has left.
@@ -135,6 +138,26 @@ class Updates(Pushing):
         if self._protected:
             self._protected |= self.replica.checksums(self._frozen.intersection(names, self._protected))
 
+    def weights_loaded(self, names: Collection[str] | None = None) -> None:
+        super().weights_loaded(names)
+        if not self._is_catching_up:
+            places, moment = (
+                self.variables.places,
+                self.step if self.launcher.mode == "fedavg" else self.progress.steps,
+            )
+            self._edits.on_load(
+                places if names is None else places.keys() & names, f"{self.progress.training}:{moment}"
+            )
+
+    def safe_point(self, place: Place) -> None:
+        if place == Place.BATCH:
+            self._edits.check()
+        super().safe_point(place)
+
+    def before_step(self) -> None:
+        self._edits.check()
+        super().before_step()
+
     def _after_step(self, examples: int, loss: Loss | None) -> None:
         self._local_steps += 1
         self._local_examples += self._counted(examples)
@@ -216,6 +239,8 @@ class Updates(Pushing):
         if self._background_push is None:
             self.load_pulled()
         self._after_pull()
+        if not is_last:
+            self._edits.on_round_end()
         self._last_sync = time.monotonic()
 
     def _before_push(self) -> None:
@@ -243,6 +268,9 @@ class Updates(Pushing):
             self._validate()
 
     def _after_pull(self) -> None:
+        if self._has_no_more_steps and self.launcher.mode == "fedavg" and not self.client.is_ending():
+            # The pull after the last of `--rounds` has no parameters.
+            self._load_exact(with_values=True, with_state=False)
         self._stop_if_asked()
         if not self.is_over and self._background_push is None:
             self._validate()
@@ -306,6 +334,7 @@ class Updates(Pushing):
                 self._delta[place] += current[place] - self.base[place]
 
     def finish(self) -> None:
+        self._edits.on_finish()
         self._notice_replaced_weights()
         super().finish()
 

@@ -17,7 +17,7 @@ from flwr.common.config import flatten_dict, parse_config_args
 from flwr.common.constant import ErrorCode
 from flwr.serverapp.strategy import Result, Strategy
 
-from .._clients import ClientCalls
+from .._clients._loop import ClientCalls
 from .._errors import refused, warn
 from ._sampling import reject_endless_waits
 

@@ -158,16 +158,13 @@ class Journal(TreeFiles):
 
     def rewind_state(self, client: int, round_: int, phase: Phase) -> Any:
         """Returns a client's state before this message, and undoes what an earlier attempt has done since."""
-        position, state = _position(round_, phase), {}
+        position = _position(round_, phase)
         for saved in self._states.versions(client):
-            if saved < position:
-                state = self._states.read(client, saved)
-                break
-            if saved == _position(saved // 2, "evaluate"):
+            if saved >= position and saved == _position(saved // 2, "evaluate"):
                 # Without its reply, the evaluation is repeated when the run reaches that round again.
                 self._remove([f"rounds/{saved // 2}/evaluate/{client}"])
-            self._states.remove(client, [saved])
-        return state
+        self._states.rewind(client, position)
+        return self._states.read(client, before=position)
 
     def write_state(self, client: int, round_: int, phase: Phase, state: dict[str, Any]) -> None:
         self._states.write(client, _position(round_, phase), _tree.dumps(state))
@@ -180,10 +177,8 @@ class Journal(TreeFiles):
         for round_ in self._numbers("rounds"):
             if round_ < checkpoint_round:
                 shutil.rmtree(self.directory / f"rounds/{round_}", ignore_errors=True)
-        limit = _position(checkpoint_round, "train")
         for client in self._states.clients():
-            earlier = [saved for saved in self._states.versions(client) if saved <= limit]
-            self._states.remove(client, earlier[1:])
+            self._states.prune(client, _position(checkpoint_round, "evaluate"))
 
 
 def _position(round_: int, phase: Phase) -> int:

@@ -52,10 +52,9 @@ class Mailbox(TreeFiles):
 
     def rewind_state(self, request: Request) -> dict[str, Any]:
         """Returns the client's state before this request, and deletes its other versions."""
-        versions = self._states.versions(request.client)
-        latest = next((version for version in versions if version < request.id), 0)
-        self._states.remove(request.client, set(versions) - {latest})
-        return self._states.read(request.client, latest)
+        self._states.rewind(request.client, request.id)
+        self._states.prune(request.client, request.id)
+        return self._states.read(request.client, before=request.id)
 
     def write_state(self, request: Request, state: dict[str, Any]) -> None:
         self._states.write(request.client, request.id, _tree.dumps(state))

@@ -2,13 +2,13 @@
 
 import contextlib
 import math
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 from flwr.app import Array, ArrayRecord, Message
 from numpy.typing import NDArray
 
-from .._clients import Diverged
+from .._clients._loop import Diverged, Update
 from .._errors import refused
 from .._state._layout import Flat, FlatLayout
 from .._windlass import Refused
@@ -21,14 +21,6 @@ _ROUNDING_ERROR = 2.0**-21
 
 # The name, shape and dtype of each array.
 Signature = list[tuple[str, tuple[int, ...], str]]
-
-
-class Update(NamedTuple):
-    """The arguments of a client's push."""
-
-    delta: Flat
-    weight: int
-    loss: float
 
 
 class Model:

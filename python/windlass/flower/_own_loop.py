@@ -10,13 +10,12 @@ from collections.abc import Iterable
 import numpy as np
 from flwr.app import Message
 
-from .._clients import aborting_on_error
 from .._errors import note, refused
 from .._runtime._launcher import Launcher
 from .._state import _model_file, _random
 from .._strategies.base import STATE_DICT_FILE
 from .._windlass import Client
-from . import _own_loop_flags, _records
+from . import _records
 from ._app import App
 from ._grid import LocalGrid
 from ._journal import Journal, wait_for
@@ -99,7 +98,6 @@ class WorkerGrid(LocalGrid):
                 hint="call `grid.push_messages([])` before `start`, so that the app runs its own loop",
             )
         self._check_is_new()
-        _own_loop_flags.check_launch(self._connection)
         self._journal.declare(DECLARATION)
         self._run = _join(self._app, self._connection)
         self.has_own_loop = True
@@ -151,12 +149,10 @@ class WorkerGrid(LocalGrid):
 
 def _join(app: App, connection: Launcher) -> Client:
     """Joins a run whose only round never closes. That round needs every client, and so every worker."""
-    # The launcher recognizes such a run by this name.
     variables, values = [("placeholder", (1,))], np.zeros(1, np.float32)
-    run = connection.join(variables, values, clients=app.clients, rounds=1, has_client_state=True)
-    with aborting_on_error(run):
-        _own_loop_flags.check_plan(connection.directory)
-    return run
+    return connection.join(
+        variables, values, clients=app.clients, rounds=1, has_client_state=True, drives_clients=True
+    )
 
 
 def _message_of(request: Request) -> Message:

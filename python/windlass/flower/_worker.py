@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 import numpy as np
 from flwr.app import ArrayRecord, Message
 
-from .._clients import Diverged, aborting_on_error
+from .._clients._loop import ClientLoop, Diverged, Update
 from .._errors import refused, warn
 from .._runtime._federation import discard_update
 from .._runtime._launcher import Launcher
@@ -19,7 +19,7 @@ from . import _own_loop, _records
 from ._app import App
 from ._journal import Journal, Phase, wait_for
 from ._locks import Lock, Locks
-from ._model import Model, Update
+from ._model import Model
 from ._plan import PLAN_FILE, Plan
 
 T = TypeVar("T")
@@ -50,7 +50,7 @@ def run(app: App, connection: Launcher) -> None:
         Worker(app, connection, declared, np.zeros(declared["size"], np.float32)).run()
 
 
-class Worker:
+class Worker(ClientLoop):
     """A worker that has joined the run.
 
     It follows the servers, also back to a checkpoint, and takes everything else from the journal. It never
@@ -58,12 +58,13 @@ class Worker:
     """
 
     def __init__(self, app: App, connection: Launcher, declaration: dict[str, Any], values: Flat) -> None:
-        self._app, self._rank, self._values = app, connection.rank, values
+        self._app, self._rank = app, connection.rank
         self._peers = [rank for rank in range(connection.size) if rank != connection.rank]
         self._model = Model(declaration["signature"])
         self._journal = Journal(connection.directory)
         self._locks = Locks(self._journal.directory)
-        self._run = connection.join(self._model.variables, values, **declaration["options"])
+        connection.join(self._model.variables, values, **declaration["options"])
+        super().__init__(connection, values, app.calls)
         self._locks.acquire(Lock.ALIVE, self._rank)
         self._has_custom_aggregation = "aggregates" in declaration["options"]
         self.plan = Plan.read(connection.directory)
@@ -72,14 +73,7 @@ class Worker:
 
     def run(self) -> None:
         """Trains and evaluates clients until the run is over, then leaves it."""
-        with aborting_on_error(self._run):
-            step = self._run.pull(self._values)
-            # If a server fails, the run can roll back to an earlier round even after the last one.
-            while step is not None or (step := self._finish()) is not None:
-                self._run_round(step + 1)
-                step = self._run.pull(self._values)
-        self._app.calls.finish()
-        self._run.leave()
+        self.run_rounds(lambda step: self._run_round(step + 1))
 
     def _run_round(self, round_: int) -> None:
         """Evaluates the previous round's model, then trains on it."""
@@ -102,7 +96,7 @@ class Worker:
 
         self._train(round_, self._wait_for_server(instructions), arrays)
 
-    def _finish(self) -> int | None:
+    def _fetch_result(self) -> int | None:
         """Takes part in evaluating the final model. Returns a step if the run rolls back meanwhile."""
         if (step := self._run.result(self._values)) is not None:
             return step
@@ -206,7 +200,7 @@ class Worker:
                     self._run.drop_out(client)
         for client, update, reply in updates:
             self._journal.write_reply(round_, "train", client, reply)
-            self._run.push(*update, client, lr=lr)
+            self._run.push(update.delta, update.weight, update.loss, client, lr=lr)
         dropouts.clear()
         updates.clear()
 

@@ -29,7 +29,7 @@ class join:  # noqa: N801, because it is used like a function
             may differ, continue with `share.params`. Otherwise, its first step is discarded.
         evaluate: A function that takes the pytree and returns an accuracy or a dict of metrics. A separate
             process calls it during training.
-        validate: In fedavg and fedbuff, a function that takes the pytree and returns its metrics on this
+        validate: In federated modes, a function that takes the pytree and returns its metrics on this
             worker's held-out data, together with the number of examples: `{"accuracy": 0.9}, 500`. It is
             called on every global model before local training, and on the final one.
         local: In federated modes, the names of the leaves that stay with this worker, such as

@@ -67,7 +67,7 @@ def join(
             `["head.*"]`, where `*` matches any text. They are never sent, but its final model has them.
         evaluate: A function that takes `model` and returns an accuracy or a dict of metrics. A separate
             process calls it during training, in eval mode and with gradients disabled.
-        validate: In fedavg and fedbuff, a function that takes `model` and returns its metrics on this
+        validate: In federated modes, a function that takes `model` and returns its metrics on this
             worker's held-out data, together with the number of examples: `{"accuracy": 0.9}, 500`. It is
             called on every global model before local training, and on the final one, in eval mode and with
             gradients disabled.

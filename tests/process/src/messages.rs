@@ -171,6 +171,7 @@ fn registry() -> Vec<RegistryMessage> {
         RegistryMessage::State(RunState { result: Some(RunResult::default()), ..RunState::default() }),
         RegistryMessage::FetchModel { result: "id".into(), model: ModelChoice::Final },
         RegistryMessage::Setup {
+            reply: None,
             run: "default".into(),
             index: 0,
             call: Some(SetupCall::Mean { shape: vec![1], weight: 1.0, elements: vec![2.0] }),

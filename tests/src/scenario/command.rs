@@ -144,7 +144,7 @@ impl Command {
             return Ok(None);
         }
         let (quorum, steps) = (self.get("study_quorum")?, self.get("steps")?);
-        Ok(Some(Study { quorum, steps, target: self.get("accuracy")?, is_combiner }))
+        Ok(Some(Study { quorum, steps, target: self.get("accuracy")?, is_combiner, ..Study::default() }))
     }
 
     pub(super) fn optimizer(&self) -> Result<Optimizer, String> {

@@ -101,6 +101,7 @@ pub(super) fn build_plan(command: &Command, servers: u32, shards_per_server: u32
             held_out: 0.0,
             feature_noise: 0.0,
             shared_state: false,
+            driven_by_app: false,
             sizes: Vec::new(),
         },
         log: Default::default(),

@@ -287,6 +287,7 @@ impl Config {
                 held_out: 0.0,
                 feature_noise: 0.0,
                 shared_state: false,
+                driven_by_app: false,
                 sizes: (0..clients).map(|c| self.problem.client(ClientId(c)).examples).collect(),
             },
             log: Default::default(),

@@ -130,7 +130,7 @@ impl World<'_> {
                 self.last_progress_at = self.now;
                 self.counts.add("replicated", 1);
             }
-            Effect::StepClosed { step, cohort } => {
+            Effect::StepClosed { step, cohort, .. } => {
                 self.last_progress_at = self.now;
                 self.current_history().closed_steps.push((step, cohort));
             }

@@ -45,7 +45,10 @@ impl SiteDataOptions {
     }
 
     /// Computes the moments that this site contributes to the common feature scale.
-    pub(crate) fn moments(&self, plan: &Plan, path: &Path) -> Result<Moments, DataError> {
+    ///
+    /// # Errors
+    /// As [`Self::local_plan`].
+    pub fn moments(&self, plan: &Plan, path: &Path) -> Result<Moments, DataError> {
         if self.validates_only {
             return Ok(Moments::default());
         }

@@ -16,14 +16,12 @@ use windlass_common::plan::{ShareStrategy, UpdateRule};
 use crate::config::ModelSpec;
 use crate::error::{Failure, OrExit, Outcome};
 use crate::launcher::script::Declared;
-use crate::run_dir::model_file;
+use crate::run_dir::model_file::{self, STATE_TENSOR};
 
 /// The version of the metadata.
 const FORMAT: u32 = 1;
 /// The key of the metadata.
 const KEY: &str = "windlass.description";
-/// The name of the tensor with the script's state.
-const STATE: &str = "windlass.state";
 /// The key that marks a model file as having all of its script's tensors.
 const COMPLETE: &str = "windlass.complete";
 
@@ -66,7 +64,7 @@ pub(crate) fn write(out: &Path, declared: &Declared, others: &Path) -> Outcome<(
             let shape = variable.shape.iter().map(|&size| size as usize).collect();
             tensors.push((variable.name.clone(), TensorView::new(Dtype::F32, shape, data)?));
         }
-        tensors.push((STATE.into(), TensorView::new(Dtype::U8, vec![state.len()], &state)?));
+        tensors.push((STATE_TENSOR.into(), TensorView::new(Dtype::U8, vec![state.len()], &state)?));
         let metadata = Metadata {
             format: FORMAT,
             variables: spec.variables.iter().map(|variable| variable.name.clone()).collect(),
@@ -110,7 +108,7 @@ impl Description {
             |name: &String| tensors.tensor(name).is_ok_and(|tensor| tensor.dtype() == Dtype::F32);
         let is_valid = metadata.format == FORMAT
             && metadata.variables.iter().chain(metadata.saved.values()).all(is_variable)
-            && tensors.tensor(STATE).is_ok();
+            && tensors.tensor(STATE_TENSOR).is_ok();
         if is_valid { Ok(Some(Self { bytes, metadata })) } else { Err(invalid()) }
     }
 
@@ -145,7 +143,10 @@ impl Description {
     pub(super) fn initial(&self) -> [Vec<u8>; 2] {
         let tensors = self.tensors();
         let data = |name: &str| tensors.tensor(name).map_or(&[][..], |tensor| tensor.data());
-        [Vec::from_iter(self.metadata.variables.iter().map(|name| data(name))).concat(), data(STATE).to_vec()]
+        [
+            Vec::from_iter(self.metadata.variables.iter().map(|name| data(name))).concat(),
+            data(STATE_TENSOR).to_vec(),
+        ]
     }
 
     /// The contents of the description's file.
@@ -193,7 +194,7 @@ impl Description {
         let completed = || -> anyhow::Result<()> {
             let (Metadata { variables, saved, .. }, bytes) = (&self.metadata, std::fs::read(model)?);
             let (trained, mut tensors) = (SafeTensors::deserialize(&bytes)?, self.tensors().tensors());
-            tensors.retain(|(name, _)| name != STATE && !variables.contains(name));
+            tensors.retain(|(name, _)| name != STATE_TENSOR && !variables.contains(name));
             for (name, variable) in saved {
                 tensors.push((name.clone(), trained.tensor(variable)?));
             }

@@ -4,6 +4,7 @@ mod best;
 pub(crate) mod combiner;
 mod delivery;
 pub(crate) mod description;
+mod feature_scale;
 mod late_validation;
 mod local_tensors;
 pub(crate) mod preparation;

@@ -7,7 +7,7 @@ use windlass_common::ids::{Step, WorkerId};
 use windlass_common::metric::{ACCURACY, LOSS, Metric};
 use windlass_common::plan::Plan;
 use windlass_common::records::{Event, OUT_OF_EPOCHS};
-use windlass_common::wire::{Status, Validation};
+use windlass_common::wire::{Site, Status, Validation};
 use windlass_report::{format_metric, is_accuracy_or_loss, metric_label};
 
 use crate::ui::format::{percent, pluralize};
@@ -36,6 +36,8 @@ pub(super) struct Narrator {
     rounds: Option<u64>,
     metric: Option<Metric>,
     has_aggregator: bool,
+    /// The number by which a private run divides the sum of the updates.
+    population: Option<u32>,
     /// Each site's latest result.
     validations: BTreeMap<WorkerId, Validation>,
 }
@@ -47,6 +49,7 @@ impl Narrator {
             rounds: plan.study_rounds().filter(|_| !plan.is_combiner()),
             metric: plan.metric.clone(),
             has_aggregator: !plan.aggregator.is_none(),
+            population: plan.aggregator.privacy.map(|privacy| privacy.population),
             validations: BTreeMap::new(),
         }
     }
@@ -56,6 +59,7 @@ impl Narrator {
         Some(match event {
             Event::Sites { sites } => {
                 self.names.extend(sites.iter().map(|site| (site.worker, site.name.clone())));
+                self.check_population(sites);
                 return None;
             }
             Event::Membership { worker, what } if what == OUT_OF_EPOCHS => format!(
@@ -94,6 +98,18 @@ impl Narrator {
             }
             _ => return None,
         })
+    }
+
+    fn check_population(&self, sites: &[Site]) {
+        let count = sites.iter().filter(|site| site.trains()).count();
+        if let Some(population) = self.population.filter(|&population| count > population as usize) {
+            remark_once(&format!(
+                "warning: the study has invited {count} sites, but this private run divides the sum of the updates \
+                 by `--sites {population}`, so its steps are too large if more than {population} train \
+                 [private-population]\n\
+                 hint: in that case, start another run with a larger `--sites`"
+            ));
+        }
     }
 
     fn name(&self, worker: WorkerId) -> String {

@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use windlass_common::exit::Exit;
+use windlass_common::wire::{Presence, SiteActivity};
 use windlass_ps::aggregator::rule::RuleSource;
 use windlass_study::{DEFAULT_RUN, ROSTER_FILE, Roster, StudyDirectory, run_directory};
 
@@ -56,7 +57,7 @@ impl RunFlags {
             Some(own) => Some(check_unchanged(own, &typed, &given)?),
             None => {
                 check_unused(&name, &roster)?;
-                saved(first)?.map(|saved| inherit(&saved, first, &typed, &given)).transpose()?
+                saved(first)?.map(|saved| inherit(&saved, (first, &roster), &typed, &given)).transpose()?
             }
         };
         let first_run = (!is_resumed && kept.is_some()).then(|| run_directory(&study, first));
@@ -125,7 +126,12 @@ fn check_unused(name: &str, roster: &Roster) -> Outcome<()> {
 }
 
 /// The flags that a new run takes from the study's first run.
-fn inherit(saved: &Given, first: &str, typed: &ServeFlags, given: &Given) -> Outcome<Given> {
+fn inherit(
+    saved: &Given,
+    (first, roster): (&str, &Roster),
+    typed: &ServeFlags,
+    given: &Given,
+) -> Outcome<Given> {
     if given.has("upstream") {
         return Err(Failure::usage("`--run` cannot be used with `--upstream`"));
     }
@@ -146,11 +152,29 @@ fn inherit(saved: &Given, first: &str, typed: &ServeFlags, given: &Given) -> Out
         // The original file may have changed since.
         kept.set("init-from", run_directory(&typed.study, first).join(INITIAL_FILE).display());
     }
+    if kept.has("dp-clip") || given.has("dp-clip") {
+        update_sites(&mut kept, roster);
+    }
     let arguments = Vec::from_iter(kept.arguments()).join(" ");
     if !arguments.is_empty() {
         remark(&format!("flags from the run {first}, which `--unset` can remove: {arguments}"));
     }
     Ok(kept)
+}
+
+/// A private run divides its sums by `--sites`, so an inherited number must follow the study's members.
+fn update_sites(inherited: &mut Given, roster: &Roster) {
+    let Some(before) = inherited.value("sites").and_then(|sites| sites.parse::<usize>().ok()) else { return };
+    let mut sites = roster.sites(|_| SiteActivity::default());
+    sites.retain(|site| site.trains());
+    let enrolled = sites.iter().filter(|site| site.presence != Presence::Invited).count();
+    let now = before.clamp(enrolled, sites.len());
+    if enrolled > 0 && now != before {
+        remark(&format!(
+            "note: the study's members have changed, so this run uses `--sites {now}` instead of {before}"
+        ));
+        inherited.set("sites", now);
+    }
 }
 
 /// Parses the typed flags together with those that the run and the server have kept.

@@ -28,7 +28,7 @@ use super::progress::{Narrator, report_waits};
 use super::results::Results;
 use super::run_flags::RunFlags;
 use super::setup::pool_calls;
-use super::{failure, print_result};
+use super::{failure, feature_scale, print_result};
 use crate::args::ServeFlags;
 use crate::config::rule_argument;
 use crate::error::{Failure, OrExit, Outcome, interrupted};
@@ -37,7 +37,6 @@ use crate::launcher::model_history::ModelWriter;
 use crate::launcher::signals::Interrupts;
 use crate::run_dir::discovery::{self, RunDiscovery};
 use crate::run_dir::{self, EVENTS_FILE, INITIAL_FILE, MODEL_FILE, PLAN_FILE};
-use crate::ui::warning_names::with_name;
 use crate::ui::{privacy, remark, shell};
 
 /// When the organizer is told which sites still lack the final model.
@@ -184,13 +183,15 @@ impl Server {
         if !plan.data.schema.to_be_pooled {
             return Ok(None);
         }
+        if plan.aggregator.secure {
+            let (pooled, sites) = feature_scale::pool_masked(&self.gate, plan).await?;
+            feature_scale::apply(&pooled, &mut plan.data.schema);
+            return self.adopt(plan).map(|()| sites);
+        }
         let draft = plan.clone();
         let complete = async |moments: Vec<Moments>| {
             let sites = moments.len();
-            Moments::pooled(moments).standardize(&mut plan.data.schema);
-            if let Some(warning) = plan.data.schema.precision_warning() {
-                remark(&format!("warning: {}", with_name(&warning, "[feature-scale]")));
-            }
+            feature_scale::apply(&Moments::pooled(moments), &mut plan.data.schema);
             self.adopt(plan).map(|()| Some(sites))
         };
         pool_site_statistics(self.gate.training(), &draft, self.gate.sites(), remark, complete).await

@@ -14,9 +14,9 @@ use windlass_worker::client::ClientError;
 
 use super::delivery::{enter_run, enter_run_unless_done, receive, wait_for_next_run};
 use super::setup::send_calls;
-use super::site_data::{load_held_out, save_local_plan};
+use super::site_data::{load_held_out, load_moments, save_local_plan};
 use super::trainer::Trainer;
-use super::{failure, late_validation, local_tensors, print_result};
+use super::{failure, feature_scale, late_validation, local_tensors, print_result};
 use crate::args::SiteFlags;
 use crate::error::{Failure, Outcome, interrupted};
 use crate::launcher::signals::Interrupts;
@@ -123,6 +123,10 @@ async fn take_part(
     if let Some(data) = &flags.data {
         // The worker would report a problem only once the other sites are ready.
         block_in_place(|| load_held_out(plan, data, flags, !flags.validate_only))?;
+        if plan.aggregator.secure && plan.data.schema.to_be_pooled {
+            let own = block_in_place(|| load_moments(plan, data, flags))?;
+            feature_scale::send_masked(member, plan, &own).await?;
+        }
     }
     let trainer = slot.insert(Trainer::new(member, plan, root, flags)?);
     let setup = trainer.setup();

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use windlass_common::exit::Exit;
 use windlass_common::plan::Plan;
+use windlass_common::wire::Moments;
 use windlass_worker::data::{self, DataError, Dataset, SiteDataOptions};
 
 use crate::args::{MissingFlag, SiteFlags};
@@ -28,6 +29,21 @@ pub(super) fn load_held_out(
     loaded.map_err(|error| explain(error, plan))
 }
 
+/// The statistics that this site contributes to the feature scale.
+pub(super) fn load_moments(plan: &Plan, path: &Path, flags: &SiteFlags) -> Outcome<Moments> {
+    if flags.validate_only {
+        let features = plan.data.schema.scaled_features();
+        let zeros = vec![0.0; features];
+        return Ok(Moments {
+            examples: 0,
+            counts: vec![0; features],
+            means: zeros.clone(),
+            variances: zeros,
+        });
+    }
+    options(flags, true).moments(plan, path).map_err(|error| explain(error, plan))
+}
+
 /// Adds the site's flags to its copy of the final plan, so that `windlass eval` reads files as training did.
 pub(super) fn save_local_plan(directory: &Path, flags: &SiteFlags, is_trainer: bool) -> Outcome<()> {
     let Some(path) = &flags.data else { return Ok(()) };
@@ -37,13 +53,16 @@ pub(super) fn save_local_plan(directory: &Path, flags: &SiteFlags, is_trainer: b
 
 /// The plan with which this site loads its data.
 fn local_plan(plan: &Plan, path: &Path, flags: &SiteFlags, is_trainer: bool) -> Outcome<Plan> {
-    let options = SiteDataOptions {
+    options(flags, is_trainer).local_plan(plan, path).map_err(|error| explain(error, plan))
+}
+
+fn options(flags: &SiteFlags, is_trainer: bool) -> SiteDataOptions {
+    SiteDataOptions {
         dropped: flags.drop_column.clone(),
         fills_missing: flags.missing == MissingFlag::Mean,
         rows_min: flags.min_rows,
         validates_only: !is_trainer,
-    };
-    options.local_plan(plan, path).map_err(|error| explain(error, plan))
+    }
 }
 
 /// Replaces the hints that name flags which a site does not have.

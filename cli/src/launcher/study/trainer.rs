@@ -16,7 +16,7 @@ use windlass_worker::client::SECURE_AGGREGATION_VARIABLE;
 
 use super::CONNECT_TIMEOUT;
 use crate::args::{MissingFlag, SiteFlags};
-use crate::config::Workload;
+use crate::config::{Workload, placeholders};
 use crate::error::{Failure, Outcome};
 use crate::launcher::children::{Children, Exited, Program};
 use crate::launcher::programs::Programs;
@@ -59,7 +59,7 @@ impl Trainer {
                     .with_site_directory(root)
                     .with_rows_min(flags.min_rows);
                 let ScriptWorkers { children, script } =
-                    ScriptWorkers::new(&flags.command, plan, directory, options)?;
+                    ScriptWorkers::new(&command_for(plan, flags)?, plan, directory, options)?;
                 script.admit_site(WORKER, admission);
                 (children, Source::Script(Box::new(script)))
             }
@@ -77,7 +77,7 @@ impl Trainer {
         let options =
             ScriptOptions::for_site(flags.restarts, flags.processes.nproc_per_worker).validating(models);
         let ScriptWorkers { children, script } =
-            ScriptWorkers::new(&flags.command, plan, directory, options)?;
+            ScriptWorkers::new(&command_for(plan, flags)?, plan, directory, options)?;
         Ok(Self { children, source: Source::Script(Box::new(script)), restarts_left: flags.restarts })
     }
 
@@ -151,6 +151,29 @@ impl Trainer {
             }
         }
     }
+}
+
+/// The site's command, with the run's learning rate. That is a number of a validated plan, and no shell reads it.
+fn command_for(plan: &Plan, flags: &SiteFlags) -> Outcome<Vec<OsString>> {
+    let mut command = flags.command.clone();
+    match plan.script_lr() {
+        Some(lr) if placeholders::has(&command, placeholders::LR) => {
+            remark(&format!("the organizer has set the learning rate to {lr}"));
+            placeholders::fill(&mut command, placeholders::LR, lr);
+        }
+        Some(lr) if !flags.validate_only => remark(&format!(
+            "warning: the organizer has set the learning rate to {lr}, but this site uses its own [ignored-argument]\n\
+             hint: to accept it, put {{lr}} in the script's arguments, as in `-- python train.py --lr {{lr}}`"
+        )),
+        None if placeholders::is_value(&command, placeholders::LR) => {
+            return Err(Failure::usage(
+                "the script's arguments have {lr}, but the run has no learning rate for it",
+            )
+            .with_hint("replace {lr} with a number, or ask the organizer for a run with `--local-lr`"));
+        }
+        _ => {}
+    }
+    Ok(command)
 }
 
 fn built_in(admission: Admission, data: PathBuf, site: &SiteFlags) -> Outcome<Program> {

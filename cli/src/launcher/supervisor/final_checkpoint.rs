@@ -34,7 +34,11 @@ impl FinalCheckpoint {
             *self = Self::Abandoned;
             return false;
         }
-        if !monitor.can_recover() || !monitor.is_training() || plan.is_process_group() {
+        if !monitor.can_recover()
+            || !monitor.is_training()
+            || plan.is_process_group()
+            || plan.clients.driven_by_app
+        {
             return false;
         }
         let request = if plan.training.share.is_some() && plan.checkpoints.every != Cadence::Never {

@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout};
 use windlass_common::exit::Exit;
 use windlass_common::ids::WorkerId;
 use windlass_common::plan::{KEEP_ALL, Membership, Plan};
-use windlass_common::records::Evaluation;
+use windlass_common::records::{Evaluation, Metrics};
 use windlass_common::wire::{Phase, Status, StopReason, WorkerState};
 use windlass_transport::{Identity, Role};
 use windlass_worker::client::ClientError;
@@ -30,6 +30,7 @@ use super::signals::Interrupts;
 use crate::error::{Failure, Outcome, interrupted};
 use crate::evaluation::evaluator::{EvalBackend, EvalEvent};
 use crate::run_dir::metrics::MetricsWriter;
+use crate::run_dir::worker_validations::WorkerValidations;
 use crate::run_dir::{PLAN_FILE, read_plan};
 use crate::ui::format::pluralize;
 use crate::ui::progress::ProgressReporter;
@@ -57,6 +58,8 @@ pub(super) struct Supervisor {
     metrics: MetricsWriter,
     progress: ProgressReporter,
     target: Target,
+    /// The workers' own results, if the target refers to those.
+    validations: Option<WorkerValidations>,
     final_checkpoint: FinalCheckpoint,
     /// The workers that have not been started yet.
     waiting_workers: VecDeque<Role>,
@@ -118,6 +121,10 @@ impl Supervisor {
             waiting_workers: processes.roles().into_iter().filter(is_worker).collect(),
             needed_again: BTreeSet::new(),
             has_trained: resumed.is_some(),
+            validations: options
+                .target
+                .filter(|_| backend.is_none())
+                .map(|_| WorkerValidations::new(processes.directory())),
             monitor: RunMonitor::new(plan.clone(), backend, options.evaluation, resumed.unwrap_or_default()),
             plan,
             processes,
@@ -255,7 +262,12 @@ impl Supervisor {
                     self.start_workers(usize::MAX)?;
                 }
             },
-            MonitorEvent::Status(Ok(StatusEvent::Status(status))) => self.on_status(*status)?,
+            MonitorEvent::Status(Ok(StatusEvent::Status(status))) => {
+                self.on_status(*status)?;
+                for mean in self.validations.as_mut().map(WorkerValidations::follow).unwrap_or_default() {
+                    self.check_target(&mean.to_metrics()).await;
+                }
+            }
             MonitorEvent::Status(Ok(StatusEvent::Stopped(StopReason::Completed))) => {
                 self.is_over = true;
                 self.monitor.detach();
@@ -271,17 +283,8 @@ impl Supervisor {
             }
             MonitorEvent::Status(Err(error)) => self.on_disconnect(&error),
             MonitorEvent::Evaluator(event) => {
-                if let (Some(EvalEvent::Evaluated(evaluation, _)), false) = (&event, self.is_over) {
-                    let message = self
-                        .target
-                        .on_evaluation(
-                            evaluation,
-                            &self.plan,
-                            &mut self.monitor,
-                            self.processes.is_multi_node(),
-                        )
-                        .await;
-                    message.iter().for_each(|message| self.progress.notice(message));
+                if let Some(EvalEvent::Evaluated(evaluation, _)) = &event {
+                    self.check_target(&evaluation.metrics).await;
                 }
                 self.on_evaluator(event)?;
                 self.start_exit_timeout();
@@ -305,6 +308,15 @@ impl Supervisor {
     fn start_workers(&mut self, count: usize) -> Outcome<()> {
         let count = self.waiting_workers.len().min(count);
         self.waiting_workers.drain(..count).try_for_each(|worker| self.processes.start(worker))
+    }
+
+    async fn check_target(&mut self, metrics: &Metrics) {
+        if !self.is_over {
+            let has_other_launchers = self.processes.is_multi_node();
+            let message =
+                self.target.on_evaluation(metrics, &self.plan, &mut self.monitor, has_other_launchers).await;
+            message.iter().for_each(|message| self.progress.notice(message));
+        }
     }
 
     fn on_status(&mut self, status: Status) -> Outcome<()> {

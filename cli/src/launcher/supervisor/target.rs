@@ -1,7 +1,7 @@
 //! Stops a run when an evaluation reaches the target.
 
 use windlass_common::plan::{Goal, Plan};
-use windlass_common::records::Evaluation;
+use windlass_common::records::Metrics;
 use windlass_common::wire::Status;
 use windlass_report::metric_label;
 
@@ -28,7 +28,7 @@ impl Target {
     /// because it may still have to save its model.
     pub(super) async fn on_evaluation(
         &mut self,
-        evaluation: &Evaluation,
+        metrics: &Metrics,
         plan: &Plan,
         monitor: &mut RunMonitor,
         has_other_launchers: bool,
@@ -36,7 +36,7 @@ impl Target {
         // A rollback may undo the conclusion, so every evaluation that reaches the target repeats it.
         let (Self::Pending(target) | Self::Concluded(target)) = *self else { return None };
         let metric = plan.ranking_metric();
-        metric.value_in(&evaluation.metrics).filter(|&value| metric.reaches(value, target))?;
+        metric.value_in(metrics).filter(|&value| metric.reaches(value, target))?;
         let next = match plan.goal() {
             _ if plan.training.share.is_some() => {
                 monitor.statuses()?.conclude().await.map(|()| Self::Concluded(target))

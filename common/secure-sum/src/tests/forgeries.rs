@@ -128,8 +128,8 @@ fn a_wrong_share_of_a_seed_or_a_key_gives_no_sum() {
 fn lists_and_shares_reach_the_largest_cohort() {
     let list = |sites| read_list::<0>(&write_list((0..sites as u32).map(|site| (site, []))), "list");
     assert!(list(SITES_MAX).is_ok() && list(SITES_MAX + 1).is_err());
-    let shares = Secret([7; 32]).split(3, SITES_MAX).unwrap();
-    assert_eq!(Secret::combine(shares.iter().enumerate().skip(SITES_MAX - 3)).0, [7; 32]);
+    let shares = Secret::new(&[7; 32]).split(3, SITES_MAX).unwrap();
+    assert_eq!(*Secret::combine(shares.iter().enumerate().skip(SITES_MAX - 3)).0, [7; 32]);
 }
 
 fn mutate(bytes: &mut Vec<u8>, rng: &mut ChaCha8Rng) {

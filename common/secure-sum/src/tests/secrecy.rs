@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use aegis::aegis256::Aegis256;
+use rand_chacha::rand_core::{Rng, SeedableRng};
 
 use super::{Cohort, Kind, Outcome};
 use crate::fixed_point::Word;
@@ -45,8 +45,9 @@ fn the_answers_unmask_neither_a_survivor_nor_a_late_upload() {
     let outcome = cohort.run_over(|kind, site, _| (kind, site) != (Kind::Upload, 40));
     let mask_key = |site| <[u8; 32]>::try_from(&outcome.sent[&(Kind::Keys, site)][32..]).unwrap();
     let recover = |owner: u32, holders: usize| {
-        let share =
-            |holder| Secret(read_list(&outcome.sent[&(Kind::Answer, holder)], "answer").unwrap()[&owner]);
+        let share = |holder| {
+            Secret::new(&read_list::<32>(&outcome.sent[&(Kind::Answer, holder)], "answer").unwrap()[&owner])
+        };
         Secret::combine([10, 20, 30].map(share).iter().enumerate().take(holders))
     };
     let (seed, key, terms) = (recover(10, 3), recover(40, 3), &cohort.terms);
@@ -55,8 +56,8 @@ fn the_answers_unmask_neither_a_survivor_nor_a_late_upload() {
 
     let of_dropout = |peer| Mask::pairwise(terms, 40, &key, peer, mask_key(peer)).unwrap();
     let (mut survivor, mut late) = (upload(&outcome, 10), upload(&outcome, 40));
-    mask::apply(&mut [Mask::own(terms, 10, &seed).negated(), of_dropout(10)], &mut survivor);
-    mask::apply(&mut [10, 20, 30].map(|peer| of_dropout(peer).negated()), &mut late);
+    mask::apply(terms, &mut [Mask::own(terms, 10, &seed).negated(), of_dropout(10)], &mut survivor);
+    mask::apply(terms, &mut [10, 20, 30].map(|peer| of_dropout(peer).negated()), &mut late);
     assert_looks_random(&survivor);
     assert_looks_random(&late);
 }
@@ -67,7 +68,7 @@ fn a_mask_depends_on_all_256_bits_of_its_seed() {
     let first_word = |bit: usize| {
         let (mut seed, mut word) = ([0; 32], [Word::default()]);
         seed[bit / 8] = 1 << (bit % 8);
-        mask::apply(&mut [Mask::own(&terms, 10, &Secret(seed))], &mut word);
+        mask::apply(&terms, &mut [Mask::own(&terms, 10, &Secret::new(&seed))], &mut word);
         word
     };
     assert_eq!(BTreeSet::from_iter((0..256).map(first_word)).len(), 256);
@@ -80,19 +81,16 @@ fn a_mask_is_the_documented_keystream() {
         [0xb229_1139_2bab_01a8_a8e6_ee0f_12ad_b86c, 0xcad1_13fa_2caf_6589_b31f_ae7d_c74f_28c8]
             .map(u128::to_be_bytes),
     );
-    let encrypted_zeros = |index: u8, bytes: usize| {
-        let mut nonce = [0; 32];
-        nonce[0] = index;
-        Aegis256::<16>::new(&key, &nonce).encrypt(&vec![0; bytes], &[]).0
-    };
+    let mut keystream = [0; 8 * 1027];
+    rand_chacha::ChaCha20Rng::from_seed(key).fill_bytes(&mut keystream);
     let mut words = [Word::default(); 1027];
-    mask::apply(&mut [Mask::own(&zeros().terms, 10, &Secret([7; 32]))], &mut words);
-    assert!(words.as_flattened() == [encrypted_zeros(0, 8192), encrypted_zeros(1, 24)].concat());
+    mask::apply(&zeros().terms, &mut [Mask::own(&zeros().terms, 10, &Secret::new(&[7; 32]))], &mut words);
+    assert!(words.as_flattened() == keystream);
 }
 
 /// Some implementations of Shamir sharing never draw zero as a coefficient, which leaks (RUSTSEC-2024-0398).
 #[test]
 fn a_byte_of_a_share_takes_every_value() {
-    let bytes = (0..300).flat_map(|_| Secret([0; 32]).split(2, 2).unwrap()[0].0);
+    let bytes = (0..300).flat_map(|_| *Secret::new(&[0; 32]).split(2, 2).unwrap()[0].0);
     assert_eq!(BTreeSet::from_iter(bytes).len(), 256);
 }

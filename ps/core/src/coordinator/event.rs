@@ -363,6 +363,8 @@ pub enum Effect {
         step: Step,
         /// The pushes, in the order in which they are reduced.
         cohort: Vec<CohortEntry>,
+        /// In federated modes, the norms of their updates.
+        norms: Vec<f64>,
     },
     /// The contents of a checkpoint have been decided, and the shards are about to be notified. The shell
     /// uses this for the run's counters.

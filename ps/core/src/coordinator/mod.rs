@@ -540,14 +540,14 @@ impl Coordinator {
         let (step, ready) = (self.step_tracker.open_step(), self.ready_workers());
         let has_reached_target = self.summarize_validations(out);
         self.step_tracker.close(cohort, &ready);
-        self.federated.guard.accept(cohort);
+        let norms = self.federated.guard.accept(cohort);
         if let Some(rounds) = &mut self.rounds {
             rounds.close();
             if has_reached_target {
                 self.conclude_study();
             }
         }
-        out.push(Effect::StepClosed { step, cohort: cohort.to_vec() });
+        out.push(Effect::StepClosed { step, cohort: cohort.to_vec(), norms });
         let shards = (0..self.plan.cluster.shards()).map(ShardId);
         out.extend(shards.map(|shard| Effect::Command { shard, command: command(shard) }));
         self.open_round(now, out);

@@ -138,6 +138,7 @@ impl ProgressTracker {
             rejected_updates: 0,
             first_applied_us: self.first_applied_us,
             meter: ServerMeter {
+                process: 0,
                 payload_up: sum(|m| m.payload_up),
                 payload_down: sum(|m| m.payload_down),
                 wire_up: sum(|m| m.wire_up),

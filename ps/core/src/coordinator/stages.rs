@@ -177,11 +177,12 @@ impl Coordinator {
         let selects_all =
             matches!(&self.plan.mode, Mode::Fedavg(fedavg) if fedavg.asked == self.plan.clients.count);
         // A study selects only the sites that are present, and adds others as they join.
+        let has_own_loops = self.plan.training.share.is_some();
         let resamples =
-            self.plan.study.is_some() || (self.plan.is_open() && !(self.plan.is_federation() && selects_all));
+            self.plan.study.is_some() || (has_own_loops && !(self.plan.is_federation() && selects_all));
         let is_retired = |id: WorkerId, worker: &Worker| {
             let has_finished = worker.finish_flush.is_some_and(|flush| self.flushes.is_done(flush));
-            // In an open-ended run, no other worker takes over the client of an absent worker.
+            // No other worker can take over the client of a script that trains in its own loop.
             let is_away = resamples && (self.is_excluded(id) || (self.is_elastic() && !worker.is_member));
             has_finished || is_away
         };

@@ -14,7 +14,7 @@ use bytemuck::{cast_slice, cast_slice_mut};
 use serde::Deserialize;
 use serde_json::json;
 use windlass_common::exit::Exit;
-use windlass_common::plan::Plan;
+use windlass_common::plan::{Plan, UpdateRule};
 use windlass_process::{Failure, OrExit};
 use windlass_ps_core::coordinator::Aggregated;
 
@@ -134,5 +134,13 @@ fn request(round: &Round) -> serde_json::Value {
         let metrics = Vec::from_iter(push.metrics.iter().map(|(name, value)| (name, value.to_string())));
         (client, push.examples, push.work, push.loss.to_string(), metrics)
     }));
-    json!({ "round": round.step, "variables": variables, "updates": updates, "state_bytes": round.state.len() })
+    let rules = round.plan.model.variables.iter().zip(&round.plan.model.updates);
+    let statistics = rules.filter(|(_, rule)| **rule == UpdateRule::Change && round.plan.bounds_statistics());
+    json!({
+        "round": round.step,
+        "variables": variables,
+        "statistics": Vec::from_iter(statistics.map(|(variable, _)| &variable.name)),
+        "updates": updates,
+        "state_bytes": round.state.len(),
+    })
 }

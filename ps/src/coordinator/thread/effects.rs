@@ -10,7 +10,6 @@ use super::{CoordinatorThread, TalliesAtCut};
 use crate::clock;
 use crate::coordinator::decisions::DECISIONS_FILE;
 use crate::coordinator::message::LineageEnd;
-use crate::coordinator::run_counters::RunCounters;
 use crate::coordinator::study_link::StudyReport;
 
 impl CoordinatorThread {
@@ -43,7 +42,10 @@ impl CoordinatorThread {
             }
             Effect::SitesChanged(sites) => self.log_event(LoggedEvent::Sites { sites }),
             Effect::SiteValidation { worker, validation } => {
-                self.log_event(LoggedEvent::Validation { worker, validation })
+                self.log_event(LoggedEvent::Validation { worker, validation });
+                if self.plan.study.is_none() {
+                    self.traffic.request();
+                }
             }
             Effect::ValidationSummary { mean, sites, has_quorum } => {
                 self.log_event(LoggedEvent::Validated { sites, has_quorum, mean })
@@ -97,8 +99,7 @@ impl CoordinatorThread {
                         self.log_event(LoggedEvent::RolledBack { reason: why });
                     }
                 }
-                let counters = || RunCounters { tally: self.tally.clone(), logged: self.logged.clone() };
-                self.end_lineage(LineageEnd::RollBack(is_failover.then(|| Box::new(counters()))));
+                self.end_lineage(LineageEnd::RollBack(is_failover.then(|| Box::new(self.counters()))));
             }
             Effect::RestartWithPlan(plan) => self.end_lineage(LineageEnd::Redefine(plan)),
             Effect::TasksReassigned { step, tasks } => {
@@ -109,7 +110,8 @@ impl CoordinatorThread {
             }
             Effect::ClientDropped { step, client } => self.log_event(LoggedEvent::Dropped { step, client }),
             Effect::Aggregate { step, cohort, quorum } => self.aggregator.begin(step, cohort, quorum),
-            Effect::StepClosed { step, cohort } => {
+            Effect::StepClosed { step, cohort, norms } => {
+                self.tally.measured.add_norms(&self.plan, &norms);
                 let is_abandoned = cohort.is_empty() && !self.aggregator.is_applying;
                 self.aggregator.on_round_closed();
                 let round = RoundRecord::new(step, cohort.iter().map(|entry| (entry.client, entry.worker)));
@@ -136,6 +138,8 @@ impl CoordinatorThread {
                     StopReason::Failed { reason, .. } => reason.clone(),
                 };
                 self.end_telemetry();
+                // A run that is extended continues from these.
+                self.log_event(self.counters().to_event());
                 self.log_event(LoggedEvent::Ended { reason });
                 // The summary of a completed run was already written with its result.
                 if stop != StopReason::Completed

@@ -32,7 +32,9 @@ impl CoordinatorThread {
         };
         let (files, shards): (Vec<_>, Vec<_>) = parts.into_iter().map(|p| (p.file, p.state)).unzip();
         let first = shards.first().cloned().unwrap_or_default();
-        let TalliesAtCut { decided, settled } = std::mem::take(&mut self.at_cut);
+        let TalliesAtCut { decided, mut settled } = std::mem::take(&mut self.at_cut);
+        self.tally.measured.add_meter(&self.meters.total());
+        settled.measured = self.tally.measured.clone();
         let tally = serde_json::to_value(settled.with_decisions_of(&decided)).unwrap_or_default();
         let rounds = state.rounds;
         let manifest_state = ManifestState { run: state, shards, tally };

@@ -552,7 +552,7 @@ impl<'a> World<'a> {
                         ScriptSimEvent::ToWorker(session, Incoming::Control(envelope, body)),
                     );
                 }
-                coordinator::Effect::StepClosed { step, cohort }
+                coordinator::Effect::StepClosed { step, cohort, .. }
                     if self.config.plan.mode.name() == "fedavg" =>
                 {
                     assert!(!cohort.is_empty(), "round {step} is abandoned");

@@ -98,7 +98,7 @@ impl<'a> Oracle<'a> {
     pub(super) fn check(&mut self, effect: &Effect, counts: &mut EventCounts) {
         match effect {
             Effect::Aggregate { step, cohort, .. } => self.check_attempt(*step, cohort),
-            Effect::StepClosed { step, cohort } => self.check_closed(*step, cohort, counts),
+            Effect::StepClosed { step, cohort, .. } => self.check_closed(*step, cohort, counts),
             Effect::Command { shard: ShardId(0), command: ShardCommand::Reject { entry } } => {
                 self.check_rejected(*entry, counts)
             }

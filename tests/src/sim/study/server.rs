@@ -177,7 +177,7 @@ impl World<'_> {
             }
             Effect::SaveResult => self.deliver_after_write(ToServer::Coordinator(Event::ResultSaved(Ok(())))),
             Effect::Readiness(readiness) => self.report_to_uplink(ToUplink::Readiness(readiness)),
-            Effect::StepClosed { step, cohort } if cohort.is_empty() && self.plan.is_combiner() => {
+            Effect::StepClosed { step, cohort, .. } if cohort.is_empty() && self.plan.is_combiner() => {
                 self.report_to_uplink(ToUplink::Closed { round: step.0 });
             }
             Effect::End(stop) => self.stop = Some(stop),

@@ -41,13 +41,14 @@ impl UpdateGuard {
         self.recent_norms.iter().copied().collect()
     }
 
-    /// Records the norms of a step's accepted updates. Must be called before the step's checkpoint is taken.
-    pub(crate) fn accept(&mut self, cohort: &[CohortEntry]) {
+    /// Records and returns the norms of a step's accepted updates. Must be called before the step's checkpoint is taken.
+    pub(crate) fn accept(&mut self, cohort: &[CohortEntry]) -> Vec<f64> {
         // An aggregator may have counted the update of a worker that has left since.
         let known = cohort.iter().filter(|entry| self.squared_norms.contains_key(entry));
         let norms = Vec::from_iter(known.map(|entry| self.norm(entry)));
-        self.recent_norms.extend(norms);
+        self.recent_norms.extend(&norms);
         self.recent_norms.drain(..self.recent_norms.len().saturating_sub(RECENT_NORMS_MAX));
+        norms
     }
 
     pub(crate) fn record_arrival(&mut self, shard: ShardId, entry: CohortEntry, squared_norm: f64) {

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use windlass_common::ids::WorkerId;
+use windlass_common::plan::Mode;
 use windlass_common::wire::{ShardCommand, Validation};
 
 use crate::coordinator::{Coordinator, Effect};
@@ -22,7 +23,13 @@ impl Coordinator {
         (examples, metrics, coverage): (u64, Vec<(String, f64)>, Option<u32>),
         out: &mut Vec<Effect>,
     ) {
-        let latest = self.step_tracker.open_step().0;
+        let latest = match self.plan.mode {
+            // The coordinator closes no steps, but the worker with the last push has validated the last version.
+            Mode::Fedasync { .. } => {
+                self.federated.validations.values().map(|known| known.round).chain(round).max().unwrap_or(0)
+            }
+            _ => self.step_tracker.open_step().0,
+        };
         let mut validation = Validation { round: round.unwrap_or(latest), examples, metrics, coverage };
         validation.retain_valid_metrics();
         // A restarted combiner counts rounds from 0 until it receives a model, and its final model has a
