@@ -4,7 +4,7 @@ Rank 0 runs the ServerApp and its strategy (`_server`). All workers run ClientAp
 (`_worker`), and the parameter servers aggregate them. The strategy's messages, the clients' metrics and their
 state are exchanged through files in the run directory (`_journal`), where they also survive a restart.
 
-A ServerApp with its own loop or a `server_fn` aggregates by itself, and the workers only answer its messages
+A ServerApp with its own loop or a `server_fn` does the aggregation, and the workers only handle its messages
 (`_own_loop`).
 """
 
