@@ -12,7 +12,6 @@
 //! Calls of the client, the observer and the training loops time out if a peer stops responding.
 
 pub mod client;
-pub mod data;
 pub mod emulation;
 pub mod federated;
 pub mod hashed;
@@ -25,6 +24,7 @@ mod recommender;
 pub mod training;
 
 pub use overlap::should_stream_push;
+pub use windlass_data as data;
 pub use windlass_models as models;
 
 // An alias for backward compatibility.

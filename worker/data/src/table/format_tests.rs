@@ -2,7 +2,7 @@
 
 use super::tests::LABEL_ONLY;
 use super::*;
-use crate::data::{BatchBuffer, Data};
+use crate::{BatchBuffer, Data};
 
 /// The data rows of the sample table, with the columns length, width, price and label.
 const ROWS: [&str; 8] = [

@@ -11,12 +11,12 @@ use super::{Data, DataError, idx, load_for_plan};
 /// A background thread that is loading IDX files. These can be loaded before the plan is known, unlike CSV
 /// files, whose columns the plan specifies.
 #[derive(Debug)]
-pub(crate) struct Preload(JoinHandle<Result<Data, DataError>>);
+pub struct Preload(JoinHandle<Result<Data, DataError>>);
 
 impl Preload {
     /// Starts loading the IDX files in `directory`, if there are any. Errors are reported later, and only if
     /// the plan needs these files.
-    pub(crate) fn start(directory: &Path) -> Option<Self> {
+    pub fn start(directory: &Path) -> Option<Self> {
         let files = idx::find(directory).ok()??;
         let source = directory.to_owned();
         let load = move || idx::load(&files, &source);
@@ -29,11 +29,7 @@ impl Preload {
 ///
 /// # Errors
 /// In the same cases as [`load_for_plan`].
-pub(crate) fn load_with_preload(
-    plan: &Plan,
-    path: &Path,
-    preload: Option<Preload>,
-) -> Result<Data, DataError> {
+pub fn load_with_preload(plan: &Plan, path: &Path, preload: Option<Preload>) -> Result<Data, DataError> {
     let preload = preload
         .filter(|_| plan.clients.partition.group_column().is_none() && plan.data.schema.test_path.is_none());
     // If the thread panicked, it has already printed the cause, and loading again reproduces the failure.

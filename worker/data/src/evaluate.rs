@@ -2,7 +2,7 @@
 
 use super::columns::preview_names;
 use super::{BatchBuffer, Data, DataError, Dataset};
-use crate::models::{EvalMetrics, InputShape, Model};
+use windlass_models::{EvalMetrics, InputShape, Model};
 
 /// Checks that a model's numbers of features and classes match those of the data. `model` is the model's
 /// name.
@@ -52,11 +52,11 @@ pub fn evaluate_model(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::data::{ExampleStream, Features, load};
-    use crate::models::{Mlp, by_name};
+    use crate::{ExampleStream, Features, load};
     use std::path::{Path, PathBuf};
     use windlass_common::ids::WorkerId;
     use windlass_common::layout::Layout;
+    use windlass_models::{Mlp, by_name};
 
     fn data() -> Data {
         let features = (0..30).map(|i| i as f32 * 0.1).collect();
@@ -100,7 +100,7 @@ mod tests {
 
     #[test]
     fn one_epoch_trains_2nn_on_mnist() {
-        let data = load(Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../data/mnist"))).unwrap();
+        let data = load(Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../data/mnist"))).unwrap();
         let mut model = by_name("2nn").unwrap();
         check_input_shape("2nn", model.input(), &data).unwrap();
         let mut parameters = Layout::new(model.variables()).unwrap().initial_values(1);

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use windlass_common::plan::{IndexedFile, Plan};
 
 use super::reader::{FileFormat, RowReader};
-use crate::data::DataError;
+use crate::DataError;
 
 /// A copy of the files that a plan has indexed.
 #[derive(Debug)]

@@ -6,11 +6,11 @@ use windlass_common::plan::{DecimalSeparator, Schema};
 
 use super::reader::RowReader;
 use super::scan::RunningMoments;
-use crate::data::DataError;
-use crate::data::columns::preview_names;
-use crate::data::numbers::{canonical_number, is_missing};
-use crate::data::table::quote;
-use crate::data::text::decode;
+use crate::DataError;
+use crate::columns::preview_names;
+use crate::numbers::{canonical_number, is_missing};
+use crate::table::quote;
+use crate::text::decode;
 
 /// The maximum number of classes. Every feature has a weight for each.
 const CLASSES_MAX: usize = 1000;

@@ -5,10 +5,10 @@ use std::path::Path;
 use windlass_common::plan::{RatingColumns, RatingSchema};
 
 use super::records::RatingRecords;
-use crate::data::DataError;
-use crate::data::names::NameIndex;
-use crate::data::table::quote;
-use crate::data::text::decode;
+use crate::DataError;
+use crate::names::NameIndex;
+use crate::table::quote;
+use crate::text::decode;
 
 /// The column roles, each with its conventional [normalized](normalize) column names, starting with the most
 /// specific.

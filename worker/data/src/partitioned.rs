@@ -70,7 +70,7 @@ impl PartitionedDataset {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::data::Features;
+    use crate::Features;
 
     #[test]
     fn each_example_has_the_noise_of_its_owner() {

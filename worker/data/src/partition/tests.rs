@@ -6,12 +6,12 @@ use std::sync::LazyLock;
 use proptest::prelude::*;
 
 use super::*;
-use crate::data::{Features, Groups};
+use crate::{Features, Groups};
 
 /// A dataset with MNIST's training labels, and 100 groups that are derived from the example index.
 static MNIST: LazyLock<Dataset> = LazyLock::new(|| {
-    let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/../data/mnist");
-    labeled_dataset(crate::data::load(Path::new(folder)).unwrap().train.labels().to_vec(), 10, 100)
+    let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/../../data/mnist");
+    labeled_dataset(crate::load(Path::new(folder)).unwrap().train.labels().to_vec(), 10, 100)
 });
 
 fn labeled_dataset(labels: Vec<u32>, classes: usize, groups: u32) -> Dataset {

@@ -3,10 +3,10 @@
 use windlass_common::plan::Schema;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use crate::data::numbers::{CellError, NumberParser};
-use crate::data::record::Record;
-use crate::data::text::decode;
-use crate::models::SparseBatch;
+use crate::numbers::{CellError, NumberParser};
+use crate::record::Record;
+use crate::text::decode;
+use windlass_models::SparseBatch;
 
 /// The encoder of one feature column.
 #[derive(Debug)]

@@ -2,7 +2,7 @@
 //! that gives the line and column.
 
 use super::*;
-use crate::data::BatchBuffer;
+use crate::BatchBuffer;
 use proptest::prelude::*;
 
 static EMPTY_SCHEMA: Schema = Schema {

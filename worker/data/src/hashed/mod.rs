@@ -18,14 +18,14 @@ use std::path::PathBuf;
 use windlass_common::plan::Plan;
 
 use super::DataError;
-use crate::models::SparseBatch;
 pub use holdout::Split;
 use holdout::Splits;
 pub use labels::{LabelKind, is_continuous};
 use reader::{FileFormat, RowReader};
 pub use scan::{Scan, scan};
-pub(crate) use shuffle::ShuffledStream;
-pub use shuffle::{decompression_factor, part_size};
+use windlass_models::SparseBatch;
+
+pub use shuffle::{ShuffledStream, decompression_factor, part_size};
 pub use training_files::TrainingFiles;
 
 /// Examples are passed on once they have this many features, counting the label as one.

@@ -12,8 +12,8 @@ use windlass_common::rng::{Rng, RngPurpose};
 
 use super::holdout::Splits;
 use super::training_files::{RowCursor, TrainingFiles};
-use crate::data::DataError;
-use crate::models::SparseBatch;
+use crate::DataError;
+use windlass_models::SparseBatch;
 
 /// The number of stripes of all parts together, and the limits for one part. Each has an open file.
 const STRIPES: u64 = 256;
@@ -57,7 +57,8 @@ pub fn part_size(plan: &Plan, part: u32, parts: u32) -> u64 {
 }
 
 /// An endless sequence of the examples in some parts, in which each occurs once per epoch.
-pub(crate) struct ShuffledStream<'a> {
+#[allow(missing_debug_implementations, reason = "it holds open files")]
+pub struct ShuffledStream<'a> {
     seed: u64,
     /// Distinguishes the order from that of other streams.
     first_part: u32,
@@ -74,7 +75,7 @@ pub(crate) struct ShuffledStream<'a> {
 
 impl<'a> ShuffledStream<'a> {
     /// The stream of the parts `own`, out of `parts`. Each part must have an example.
-    pub(crate) fn new(files: &Rc<TrainingFiles<'a>>, own: &[u32], parts: u32) -> Self {
+    pub fn new(files: &Rc<TrainingFiles<'a>>, own: &[u32], parts: u32) -> Self {
         let plan = files.plan;
         let (count, examples) = (stripe_count(plan, parts), plan.data.train_examples);
         let start = |stripe: u64| stripe * (examples / count) + stripe.min(examples % count);
@@ -98,16 +99,12 @@ impl<'a> ShuffledStream<'a> {
     }
 
     /// The number of examples in one epoch.
-    pub(crate) fn epoch_len(&self) -> u64 {
+    pub fn epoch_len(&self) -> u64 {
         self.fill_starts[self.fill_starts.len() - 1]
     }
 
     /// Replaces the contents of a batch with the examples at these positions.
-    pub(crate) fn read(
-        &mut self,
-        mut positions: Range<u64>,
-        batch: &mut SparseBatch,
-    ) -> Result<(), DataError> {
+    pub fn read(&mut self, mut positions: Range<u64>, batch: &mut SparseBatch) -> Result<(), DataError> {
         batch.clear();
         while !positions.is_empty() {
             let (epoch, offset) = (positions.start / self.epoch_len(), positions.start % self.epoch_len());

@@ -8,10 +8,10 @@ use windlass_common::plan::RatingColumns;
 use super::columns::ColumnPositions;
 use super::no_ratings_error;
 use super::records::RatingRecords;
-use crate::data::DataError;
-use crate::data::columns::find_carried;
-use crate::data::error::REPEATED_HEADER_HINT;
-use crate::data::text::decode;
+use crate::DataError;
+use crate::columns::find_carried;
+use crate::error::REPEATED_HEADER_HINT;
+use crate::text::decode;
 
 /// The largest accepted magnitude of a rating, chosen so that squared errors fit in an f32.
 const RATING_MAX: f32 = 1e15;

@@ -9,17 +9,17 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::encoder::{FeatureEncoder, read_pairs};
 use super::labels::LabelEncoder;
-use crate::data::columns::{ColumnRole, ExpectedSchema, FileRole, assign_roles, detect_table, find_carried};
-use crate::data::layout::{FileKind, FileLayout};
-use crate::data::numbers::{CellError, NumberParser};
-use crate::data::record::Record;
-use crate::data::record_reader::{RecordReader, records_in};
-use crate::data::rows::RowCheck;
-use crate::data::source::FileSource;
-use crate::data::table::quote;
-use crate::data::text::{NormalizedText, decode, open_at, read_error};
-use crate::data::{ColumnOptions, DataError};
-use crate::models::SparseBatch;
+use crate::columns::{ColumnRole, ExpectedSchema, FileRole, assign_roles, detect_table, find_carried};
+use crate::layout::{FileKind, FileLayout};
+use crate::numbers::{CellError, NumberParser};
+use crate::record::Record;
+use crate::record_reader::{RecordReader, records_in};
+use crate::rows::RowCheck;
+use crate::source::FileSource;
+use crate::table::quote;
+use crate::text::{NormalizedText, decode, open_at, read_error};
+use crate::{ColumnOptions, DataError};
+use windlass_models::SparseBatch;
 
 /// How the rows of a file become examples.
 #[derive(Debug)]

@@ -65,7 +65,7 @@ pub use planned::{
     infer_columns, infer_table, load_for_plan, load_test_examples, load_unlabeled, load_unlabeled_with_ids,
     partition_for_plan, partition_for_worker,
 };
-pub(crate) use preload::{Preload, load_with_preload};
+pub use preload::{Preload, load_with_preload};
 pub use scaling::Scaling;
 pub use site::SiteDataOptions;
 pub use stream::ExampleStream;
@@ -434,9 +434,9 @@ fn no_data_error(directory: &Path) -> DataError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::models;
+    use windlass_models as models;
 
-    const MNIST: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../data/mnist");
+    const MNIST: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../data/mnist");
 
     #[test]
     fn mnist_loads_correctly() {

@@ -1,6 +1,6 @@
 //! Holds the examples of a batch in reusable memory.
 
-use crate::models::{Batch, normalize_pixels};
+use windlass_models::{Batch, normalize_pixels};
 
 /// A reusable buffer for a batch's features and labels, stored contiguously. The features are bytes if the
 /// dataset stores bytes, and floats otherwise.

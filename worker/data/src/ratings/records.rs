@@ -4,12 +4,12 @@ use std::io::Read;
 use std::path::Path;
 
 use super::ratings_error;
-use crate::data::DataError;
-use crate::data::layout::FileLayout;
-use crate::data::record::Record;
-use crate::data::record_reader::{RecordReader, Separator, has_open_quote, is_blank};
-use crate::data::source::FileSource;
-use crate::data::text::{NormalizedText, read_error};
+use crate::DataError;
+use crate::layout::FileLayout;
+use crate::record::Record;
+use crate::record_reader::{RecordReader, Separator, has_open_quote, is_blank};
+use crate::source::FileSource;
+use crate::text::{NormalizedText, read_error};
 
 /// A reader for the non-blank records of a ratings file. Every record must have as many fields as the first.
 pub(super) struct RatingRecords<'a> {

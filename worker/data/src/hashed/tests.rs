@@ -7,7 +7,7 @@ use flate2::write::GzEncoder;
 use windlass_common::plan::HashedSchema;
 
 use super::*;
-use crate::data::TextFiles;
+use crate::TextFiles;
 
 const ROWS: u32 = 1500;
 

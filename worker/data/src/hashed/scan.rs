@@ -7,8 +7,8 @@ use windlass_common::plan::{IndexedFile, Plan};
 
 use super::labels::{LabelKind, LabelStatistics};
 use super::reader::{FileFormat, RowReader};
-use crate::data::numbers::CellError;
-use crate::data::{DataError, EXAMPLES_MAX};
+use crate::numbers::CellError;
+use crate::{DataError, EXAMPLES_MAX};
 
 /// The least number of rows between two positions of the index. It doubles as the data grows.
 const SPACING_MIN: u64 = 256;

@@ -1,7 +1,7 @@
 //! Assigns each example to the client that a CSV column identifies.
 
 use super::DataPartitionError;
-use crate::data::Groups;
+use crate::Groups;
 
 /// Creates one partition for each distinct value of the column in the training data, in sorted order of the
 /// values.
