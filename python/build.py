@@ -69,7 +69,10 @@ def cargo_build(root: str, glibc: str | None) -> Path:
     if glibc:
         command = ["cargo", "zigbuild", f"--target={platform.machine()}-unknown-linux-gnu.{glibc}"]
     command += ["--release", "--locked", "--package=windlass", "--package=windlass-python"]
-    command += ["--features=windlass/object-store", "--message-format=json-render-diagnostics"]
+    command += [
+        "--features=windlass/object-store,windlass/parquet",
+        "--message-format=json-render-diagnostics",
+    ]
     environment = {"MACOSX_DEPLOYMENT_TARGET": MACOS_VERSION} if sys.platform == "darwin" else {}
     built = subprocess.run(command, cwd=root, env=environment | dict(os.environ), stdout=subprocess.PIPE)
     if built.returncode:

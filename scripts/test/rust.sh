@@ -21,7 +21,7 @@ build() {
     local targets=(--lib --bins --examples)
     if "$all" && selected rust python newest clusters sweeps s3 pytorch upgrade; then
         step "build: release" cargo build "${workspace[@]}" "${targets[@]}" --release --target-dir "$target/optimized" \
-            --features windlass/object-store
+            --features windlass/object-store,windlass/parquet
     fi
     if selected rust; then targets+=(--tests); fi
     if selected rust mutations || { ! "$all" && selected hunt python newest clusters; }; then
@@ -63,6 +63,12 @@ rust_tests() {
     fi
 }
 
+# The feature changes the dependencies of most crates, so only the crate that has it is built again, and not optimized.
+parquet_tests() {
+    run_step "rust: Parquet" nice -n 19 env RUSTFLAGS="-C opt-level=0" CFLAGS=-O0 \
+        cargo test --locked --package windlass-data --features parquet --target-dir "$target/parquet" --lib parquet::
+}
+
 hunt() {
     local first=0 end=200
     if "$all"; then
@@ -88,6 +94,7 @@ s3_tests() {
 # These steps only compute. At the lowest priority, they use the CPU time that the other tests leave while they wait.
 low_priority_steps() {
     if selected hunt; then hunt; fi
+    if selected rust && "$ci"; then parquet_tests; fi
     if selected mutations; then mutation_tests; fi
     if selected lint; then lint_rust; fi
 }

@@ -95,7 +95,7 @@ def test_one_error_names_all_unusable_columns_and_its_hint_works(save, windlass)
     table = customers().assign(name=[f"person {row}" for row in range(600)], rooms="1")
     table.loc[500, "rooms"], table.loc[7, "income"] = "l", None
     save(table)
-    error = windlass("plan --data data.csv", code=3).stderr
+    error = windlass("plan --data data.csv --missing error", code=3).stderr
     assert 'column rooms: "l" in line 502 is not a finite number' in error
     assert "column name: text with more than 100" in error and "missing values in income" in error
     assert MODEL in windlass("plan --data data.csv " + re.search("add `(.*?)`", error)[1]).stdout
@@ -148,7 +148,7 @@ def test_a_small_table_of_counts_with_a_target_column_needs_no_flags(workspace, 
     notes = windlass("train --data data.csv --run-dir run").stderr
     assert "using `--label-column target`" in notes and "using `--epochs" in notes
     assert workspace.summary()["test_accuracy"] > 0.95
-    assert "includes the training rows" in windlass("eval run --data data.csv").stderr
+    assert "only its test set" in windlass("eval run --data data.csv").stderr
     assert "has no column label" in windlass("plan --data data.csv --label-column label", code=3).stderr
 
 
@@ -175,7 +175,7 @@ def test_a_row_without_values_gets_a_prediction(workspace, windlass, cell, flags
 def test_an_empty_row_that_cannot_be_predicted_gets_a_warning(workspace, windlass):
     (workspace.path / "data.csv").write_text("a,b,label\n" + "1,2,yes\n2,1,no\n" * 20)
     (workspace.path / "new.csv").write_text("a,b\n1,2\n,\n2,1\n")
-    windlass("train --data data.csv --workers 1 --run-dir run")
+    windlass("train --data data.csv --workers 1 --run-dir run --missing error")
     result = windlass("predict run --data new.csv")
     assert len(result.stdout.splitlines()) == 3 and "line 3: empty rows get no prediction" in result.stderr
 
@@ -266,10 +266,10 @@ def test_defaults_that_may_not_suit_a_table_are_pointed_out(save, windlass):
     assert "try `" not in windlass("plan --data data.csv --epochs 8 --scale pixels").stderr
 
 
-def test_parquet_is_recognized(workspace, save, windlass):
+def test_parquet_is_never_taken_for_csv(workspace, save, windlass):
     (workspace.path / "data.parquet").write_bytes(b"PAR1\x15\x04\x15\xf0\x01\x00PAR1")
     for path in "data.parquet", ".":
-        assert "pandas.read_parquet" in windlass(f"train --data {path}", code=3).stderr
+        assert "Parquet file" in windlass(f"train --data {path}", code=3).stderr
     save(customers().rename(columns={"age": "PAR1"}))
     windlass("plan --data data.csv")
 

@@ -93,7 +93,7 @@ def test_a_comparison_is_evaluated_on_its_test_file(workspace):
 
 def test_parts_that_include_test_data_are_rejected(workspace):
     (workspace.path / "parts").mkdir()
-    for name in "train.txt", "test.txt":
+    for name in "part-0.txt", "test.txt":
         write(workspace.path / "parts" / name, "u,i,label\n")
     assert "looks like test data" in windlass(workspace, "plan --data parts", code=3).stderr
     assert "240 rows in 1 file" in windlass(workspace, "plan --data parts --test-data parts/test.txt").stderr

@@ -134,7 +134,7 @@ def test_eval_recognizes_the_training_file(workspace, model):
     expected = windlass(workspace, "eval split --json")
     (workspace.path / "train.csv").rename(workspace.path / "moved.csv")
     result = workspace.run(*"windlass eval split --json --data moved.csv".split())
-    assert result.stdout == expected and "held-out" in result.stderr
+    assert result.stdout == expected and "only its test set" in result.stderr
 
 
 @pytest.mark.parametrize("header", ["", "film,user,rating,item\n"])

@@ -19,7 +19,7 @@ pub(crate) struct DataFlags {
     ///
     /// logistic, linear (regression) and fm:8 (a factorization machine with 8 factors) hash their features and
     /// stream their files. They are the default for id columns, part files, LIBSVM and continuous labels. Their
-    /// defaults are --optimizer ftrl with a constant --lr 0.2, and a batch size and epochs that fit the data.
+    /// defaults are --optimizer ftrl, with a learning rate, a batch size and epochs that fit the data.
     ///
     /// mf:20 is a recommender: matrix factorization with 20 factors, for a file of ratings. Its defaults are
     /// --optimizer adagrad with --lr 0.15, --batch-size 256, at least 20 epochs, and a
@@ -28,8 +28,8 @@ pub(crate) struct DataFlags {
     pub(crate) model: Option<String>,
     /// Data file or directory [default: MNIST]
     ///
-    /// A file is CSV, TSV or LIBSVM. A directory holds train.csv and test.csv, four IDX files, or part files.
-    /// Any file may be gzipped. Without this flag, the
+    /// A file is CSV, TSV, LIBSVM or Parquet, and may be a pipe. A directory holds train.csv and test.csv, four IDX
+    /// files, or part files. Text and IDX files may be gzipped. Without this flag, the
     /// path comes from --plan, then from WINDLASS_DATA. Otherwise the built-in copy of MNIST is used.
     #[arg(long = "data", id = "data", value_name = "PATH")]
     pub(crate) path: Option<PathBuf>,
@@ -41,6 +41,12 @@ pub(crate) struct DataFlags {
     /// Positions count from 1. Without this flag, a file that has no column `label` may have one named `target` or `class`.
     #[arg(long, value_name = "NAME", default_value = windlass_worker::data::LABEL_COLUMN)]
     pub(crate) label_column: String,
+    /// Whether the label is a class or a number [default: by data]
+    ///
+    /// Without this flag, a label with more than 20 distinct numbers is a number, unless they count up from 0 or 1.
+    /// --metric rmse also asks for a regression. Only linear, fm and mf predict numbers.
+    #[arg(long, value_enum, value_name = "TASK")]
+    pub(crate) task: Option<Task>,
     /// CSV column to ignore: a name, a position or a range; can be repeated
     #[arg(long, value_name = "NAME")]
     pub(crate) drop_column: Vec<String>,
@@ -64,9 +70,10 @@ pub(crate) struct DataFlags {
     pub(crate) scale: Option<ScaleFlag>,
     /// How to handle missing values in numeric and boolean CSV columns
     ///
-    /// Without this flag, logistic, linear and fm learn a weight for the missing values of each column.
-    #[arg(long, value_enum, value_name = "POLICY", default_value_t = MissingFlag::Error)]
-    pub(crate) missing: MissingFlag,
+    /// Without this flag, logistic, linear and fm learn a weight for the missing values of each column, and the other
+    /// built-in models use the mean. With --partition own, --dp-clip or a custom model, missing values are an error.
+    #[arg(long, value_enum, value_name = "POLICY")]
+    pub(crate) missing: Option<MissingFlag>,
     /// Decimal separator, for CSV files with ambiguous numbers such as 1,500
     #[arg(long, value_enum, value_name = "SEPARATOR")]
     pub(crate) decimal: Option<DecimalFlag>,
@@ -112,6 +119,14 @@ pub(crate) struct CustomModelFlags {
     /// Training examples per epoch of a custom model
     #[arg(long, value_name = "N", requires = "variables")]
     pub(crate) examples: Option<u64>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Task {
+    /// Predict a class
+    Classification,
+    /// Predict a number
+    Regression,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

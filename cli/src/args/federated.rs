@@ -26,7 +26,7 @@ pub(crate) struct FederatedFlags {
     /// dirichlet:ALPHA       Draw each client's label mix; ALPHA is the total concentration.
     /// dirichlet-class:BETA  Split each class over the clients.
     /// lognormal:SIGMA       Draw the clients' sizes.
-    /// column:NAME           Make one client per value of a CSV column.
+    /// column:NAME           Make one client per value of a column; --clients is not needed.
     /// own                   Let each worker use its own data.
     ///
     /// With a script, each worker is one client, and column:NAME is not available.

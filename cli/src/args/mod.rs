@@ -23,7 +23,7 @@ use std::ffi::OsString;
 use clap::{ArgAction, Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 
 pub(crate) use compare::{CompareFlags, ModeSetting, Paper, ReportFlags, ReproduceFlags, Rows, Vary};
-pub(crate) use data::{DecimalFlag, MissingFlag, ScaleFlag};
+pub(crate) use data::{DecimalFlag, MissingFlag, ScaleFlag, Task};
 pub(crate) use federated::{HostingFlag, StragglerWorkFlag, WeightingFlag};
 pub(crate) use files::{
     CheckpointCommand, CheckpointFlags, EvalFlags, ExportFlags, IdentitiesFlags, PredictFlags,

@@ -1,25 +1,23 @@
 //! Implements `windlass eval`, which evaluates a trained model on test data.
 
-use std::path::Path;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 
-use windlass_common::exit::Exit;
+use serde_json::{Value, json};
 use windlass_common::metric::{AUC, RMSE};
-use windlass_common::plan::{Plan, RatingSchema};
-use windlass_worker::data::hashed::{ExampleSource, TrainingFiles};
-use windlass_worker::data::ratings::{RatingData, RatingFiles, RatingReader, Ratings, TestRatings};
-use windlass_worker::data::{self, DataError, TextFiles};
+use windlass_common::plan::Plan;
+use windlass_worker::data::TextFiles;
 use windlass_worker::models::EvalMetrics;
 
 use crate::args::EvalFlags;
-use crate::config::{columns_in, note_columns};
-use crate::error::{Failure, OrExit, Outcome};
+use crate::error::{Failure, Outcome};
 use crate::evaluation::dataset;
-use crate::evaluation::hashed::{TrainedHashed, test_source};
-use crate::evaluation::recommender::Recommender;
-use crate::evaluation::scorer;
+use crate::evaluation::family::{self, Rows, SavedModel, TestResults};
 use crate::run_dir::model_file;
 use crate::ui::format::{percent, pluralize, rating, with_commas};
+use crate::ui::{print, remark_once};
 
+const OWN_DATA: &str = "note: this is the run's training data, so only its test set is evaluated";
 const OTHER_DATA: &str = "note: the model is evaluated on the given data, not on the run's own test set";
 const TRAINING_DATA: &str = "warning: this file includes the training rows, so this is not a test result \
                              [test-overlap]\n\
@@ -34,166 +32,98 @@ pub(crate) fn run(flags: &EvalFlags) -> Outcome<()> {
     if flags.by_class && plan.is_regression() {
         return Err(Failure::usage("`--by-class` requires a classifier").with_hint("remove the flag"));
     }
-    if let Some(schema) = plan.ratings() {
-        return evaluate_recommender(flags, &plan, schema, &Recommender::load(&file, &plan, schema.scale)?);
-    }
-    if plan.hashed().is_some() {
-        return evaluate_hashed(flags, &plan, &TrainedHashed::load(&file, &plan)?);
-    }
-    let parameters = model_file::load(&file, &plan)?;
-    let (scorer, same_data) = dataset::of_plan_on_any(&plan, flags.data.as_deref())?;
-    crate::ui::warn_about([scorer.train(), scorer.test()]);
-    // The plan has no fingerprint if each worker loaded its own data.
-    if !same_data && !plan.data.fingerprint.is_empty() {
-        let is_training_file = flags.data.as_deref().is_some_and(|path| {
-            path.is_file()
-                && data::load_for_plan(&plan, path)
-                    .is_ok_and(|data| dataset::fingerprint(&data) == plan.data.fingerprint)
-        });
-        crate::ui::remark(if is_training_file { TRAINING_DATA } else { OTHER_DATA });
-    }
-    let score = scorer.score(&parameters, scorer::all_cores()).or_exit(Exit::System)?;
-    let classes =
-        if flags.by_class { scorer.score_classes(&parameters).or_exit(Exit::System)? } else { Vec::new() };
-    let metrics = (scorer.test().classes() == 2).then(|| scorer.metrics(&parameters, scorer::all_cores()));
-    let auc =
-        metrics.transpose().or_exit(Exit::System)?.and_then(|metrics| metrics.metrics.get(AUC).copied());
-    print_classifier(flags, &plan, (score, auc), classes, same_data)
-}
-
-fn print_classifier(
-    flags: &EvalFlags,
-    plan: &Plan,
-    (score, auc): (EvalMetrics, Option<f64>),
-    classes: Vec<EvalMetrics>,
-    same_data: bool,
-) -> Outcome<()> {
+    let model = family::load_model(&file, &plan)?;
+    let (results, same_data) = evaluate(&*model, &plan, flags.data.as_deref())?;
     let name =
         |class: usize| plan.data.schema.classes.get(class).cloned().unwrap_or_else(|| class.to_string());
-    let classes = Vec::from_iter((0..).map(name).zip(classes).filter(|_| flags.by_class));
-    if flags.json {
-        let mut result = serde_json::json!({
-            "name": plan.name,
-            "model": plan.model.name,
-            "mode": plan.mode.to_string(),
-            "examples": score.examples,
-            "test_accuracy": score.accuracy(),
-            "test_loss": score.loss(),
-            "same_data": same_data,
-        });
-        if let Some(auc) = auc {
-            result["test_auc"] = auc.into();
-        }
-        if flags.by_class {
-            let to_json = |(name, score): &(String, EvalMetrics)| serde_json::json!({ "class": name, "examples": score.examples, "correct": score.correct });
-            result["classes"] = classes.iter().map(to_json).collect();
-        }
-        return crate::ui::print(&format!("{result:#}\n"));
-    }
-    crate::ui::print(&format!(
-        "test accuracy {} ({} of {} examples), test loss {:.4}{}\n",
-        percent(score.accuracy()),
-        score.correct,
-        score.examples,
-        score.loss(),
-        auc.map(|auc| format!(", test AUC {auc:.4}")).unwrap_or_default()
-    ))?;
-    let width = classes.iter().map(|(name, _)| name.chars().count()).max().unwrap_or(0);
-    for (name, score) in &classes {
-        let accuracy = if score.examples == 0 { "-".to_owned() } else { percent(score.accuracy()) };
-        crate::ui::print(&format!("{name:<width$}  {accuracy:>7} of {}\n", score.examples))?;
-    }
-    Ok(())
-}
-
-fn evaluate_hashed(flags: &EvalFlags, plan: &Plan, model: &TrainedHashed) -> Outcome<()> {
-    let path = dataset::locate(plan, flags.data.as_deref())?;
-    let same_data = flags.data.is_none() || TrainingFiles::new(plan, path).verify().is_ok();
-    if flags.data.is_some() {
-        let own = "note: this is the run's training data, so only its test set is evaluated";
-        crate::ui::remark(if same_data { own } else { OTHER_DATA });
-    }
-    let source = if same_data {
-        test_source(plan, path)?
-    } else {
-        ExampleSource::Labeled(TextFiles::of_test(path).or_exit(Exit::Input)?)
-    };
-    let totals = model.evaluate(plan, &source)?;
-    model.warnings().iter().for_each(|warning| crate::ui::remark(warning));
-    let (score, classes, metrics) = (totals.overall(), totals.by_class.clone(), totals.into_metrics());
-    let Some(&rmse) = metrics.metrics.get(RMSE) else {
-        return print_classifier(flags, plan, (score, metrics.metrics.get(AUC).copied()), classes, same_data);
-    };
-    let result = serde_json::json!({
-        "name": plan.name,
-        "model": plan.model.name,
-        "mode": plan.mode.to_string(),
-        "examples": score.examples,
-        "test_rmse": rmse,
-        "test_loss": metrics.loss,
-        "same_data": same_data,
-    });
-    crate::ui::print(&match flags.json {
-        true => format!("{result:#}\n"),
-        false => format!("test RMSE {} ({})\n", rating(rmse), pluralize(score.examples, "example")),
+    let classes = Vec::from_iter((0..).map(name).zip(results.by_class.clone()).filter(|_| flags.by_class));
+    print(&match flags.json {
+        true => format!("{:#}\n", to_json(&plan, &results, same_data, &classes)),
+        false => to_text(&results, &classes),
     })
 }
 
-fn evaluate_recommender(
-    flags: &EvalFlags,
-    plan: &Plan,
-    schema: &RatingSchema,
-    model: &Recommender,
-) -> Outcome<()> {
-    let path = dataset::locate(plan, flags.data.as_deref())?;
-    let (test, same_data) = match flags.data {
-        None => RatingData::load(plan, schema, path).and_then(|data| Ok((data.test.load()?, true))),
-        Some(_) => given_ratings(plan, schema, path),
+/// Evaluates the model on the rows that `--data` stands for. Also returns whether they are the run's own test set.
+fn evaluate(model: &dyn SavedModel, plan: &Plan, path: Option<&Path>) -> Outcome<(TestResults, bool)> {
+    let copy = path.and_then(|path| model.plan_for_copy(plan, path));
+    let (plan, rows, remark) = match (path, &copy) {
+        (None, _) => (plan, Rows::TestSetOf(dataset::locate(plan, None)?), None),
+        (Some(path), Some(copy)) if dataset::test_path(plan).is_none() => {
+            (copy, Rows::TestSetOf(path), Some(OWN_DATA))
+        }
+        (Some(path), _) if includes_training_rows(plan, path, copy.is_some()) => {
+            (plan, Rows::All(path), Some(TRAINING_DATA))
+        }
+        (Some(path), _) => (plan, Rows::All(path), Some(OTHER_DATA)),
+    };
+    let results = model.evaluate(plan, rows, remark_once)?;
+    // The plan has no fingerprint if each worker loaded its own data.
+    if let Some(text) = remark.or(results.has_changed.then_some(OTHER_DATA))
+        && !plan.data.fingerprint.is_empty()
+    {
+        remark_once(text);
     }
-    .or_exit(Exit::Input)?;
-    let (loss, count) = (model.squared_error(&test), test.values.len() as u64);
-    let unknown =
-        test.users.iter().zip(&test.items).filter(|&(&user, &item)| !model.knows(user, item)).count();
-    if flags.json {
-        let result = serde_json::json!({
-            "name": plan.name,
-            "model": plan.model.name,
-            "mode": plan.mode.to_string(),
-            "examples": count,
-            "examples_unknown": unknown,
-            "test_rmse": loss.sqrt(),
-            "test_loss": loss,
-            "same_data": same_data,
-        });
-        return crate::ui::print(&format!("{result:#}\n"));
-    }
-    crate::ui::print(&format!(
-        "test RMSE {} ({}, {} with an unknown user or item)\n",
-        rating(loss.sqrt()),
-        pluralize(count, "rating"),
-        with_commas(unknown as u64)
-    ))
+    let same_data = matches!(rows, Rows::TestSetOf(_)) && !results.has_changed;
+    Ok((results, same_data))
 }
 
-/// The ratings to evaluate on for `--data`, and whether they are the run's own test set.
-fn given_ratings(plan: &Plan, schema: &RatingSchema, path: &Path) -> Result<(Ratings, bool), DataError> {
-    // Loading fails unless the fingerprint matches.
-    let may_be_own = path.is_file() && !plan.data.fingerprint.is_empty();
-    let own = may_be_own.then(|| RatingData::load(plan, schema, path).ok()).flatten().map(|data| data.test);
-    if let Some(TestRatings::HeldOut(test)) = own {
-        crate::ui::remark(
-            "note: this is the run's training file, so only its held-out ratings are evaluated",
-        );
-        return Ok((test, true));
+/// Whether the files to evaluate on are among the run's training files, or among those of its copy at `path`.
+fn includes_training_rows(plan: &Plan, path: &Path, is_copy: bool) -> bool {
+    let data = if is_copy { path } else { Path::new(&plan.data.path) };
+    let Ok(Some(files)) = TextFiles::find(data, dataset::test_path(plan)) else { return false };
+    let resolved = |file: &PathBuf| file.canonicalize().unwrap_or_else(|_| file.clone());
+    let trained = BTreeSet::from_iter(files.train.iter().map(resolved));
+    TextFiles::of_test(path).is_ok_and(|given| given.iter().any(|file| trained.contains(&resolved(file))))
+}
+
+fn to_json(plan: &Plan, results: &TestResults, same_data: bool, classes: &[(String, EvalMetrics)]) -> Value {
+    let class = |(name, score): &(String, EvalMetrics)| json!({ "class": name, "examples": score.examples, "correct": score.correct });
+    let metrics = &results.metrics;
+    let mut result = json!({
+        "name": plan.name,
+        "model": plan.model.name,
+        "mode": plan.mode.to_string(),
+        "examples": results.examples,
+    });
+    let optional = [
+        ("examples_unknown", results.unknown.map(Value::from)),
+        ("test_accuracy", metrics.accuracy.map(Value::from)),
+        ("test_rmse", metrics.metrics.get(RMSE).map(|&rmse| rmse.into())),
+        ("test_loss", metrics.loss.map(Value::from)),
+        ("same_data", Some(same_data.into())),
+        ("test_auc", metrics.metrics.get(AUC).map(|&auc| auc.into())),
+        ("classes", (!classes.is_empty()).then(|| classes.iter().map(class).collect())),
+    ];
+    optional
+        .into_iter()
+        .filter_map(|(key, value)| Some((key, value?)))
+        .for_each(|(key, value)| result[key] = value);
+    result
+}
+
+fn to_text(results: &TestResults, classes: &[(String, EvalMetrics)]) -> String {
+    let (metrics, examples) = (&results.metrics, results.examples);
+    if let Some(&rmse) = metrics.metrics.get(RMSE) {
+        let counts = results.unknown.map_or(pluralize(examples, "example"), |unknown| {
+            format!(
+                "{}, {} with an unknown user or item",
+                pluralize(examples, "rating"),
+                with_commas(unknown)
+            )
+        });
+        return format!("test RMSE {} ({counts})\n", rating(rmse));
     }
-    let file = if path.is_dir() { RatingFiles::part(path, "test")? } else { path.to_owned() };
-    let columns = columns_in(&file, plan);
-    // A pipe can be read only once.
-    if file.is_file() {
-        note_columns(&file, &RatingReader::open(&file, &columns)?);
+    let mut text = format!(
+        "test accuracy {} ({} of {examples} examples), test loss {:.4}{}\n",
+        percent(metrics.accuracy.unwrap_or(f64::NAN)),
+        results.by_class.iter().map(|class| class.correct).sum::<u64>(),
+        metrics.loss.unwrap_or(f64::NAN),
+        metrics.metrics.get(AUC).map(|auc| format!(", test AUC {auc:.4}")).unwrap_or_default()
+    );
+    let width = classes.iter().map(|(name, _)| name.chars().count()).max().unwrap_or(0);
+    for (name, score) in classes {
+        let accuracy = if score.examples == 0 { "-".to_owned() } else { percent(score.accuracy()) };
+        text += &format!("{name:<width$}  {accuracy:>7} of {}\n", score.examples);
     }
-    let ratings = Ratings::read(&file, &columns)?;
-    let is_trained = own.is_some() || ratings.fingerprint() == plan.data.fingerprint;
-    crate::ui::remark(if is_trained { TRAINING_DATA } else { OTHER_DATA });
-    Ok((ratings, false))
+    text
 }

@@ -37,7 +37,7 @@ pub(super) async fn run(flags: &PlanFlags, given: Given) -> Outcome<()> {
         }
         None => None,
     };
-    let Planned { mut plan, scorer, sparse } = config.plan(&name, model_spec.as_ref())?;
+    let Planned { mut plan, data } = config.plan(&name, model_spec.as_ref())?;
     // With private data, means and deviations must be pooled over the workers. A fixed divisor need not be.
     let is_convolution = plan.model.variables.first().is_some_and(|first| first.shape.len() > 2);
     plan.data.schema.to_be_pooled = config.has_sample
@@ -49,7 +49,7 @@ pub(super) async fn run(flags: &PlanFlags, given: Given) -> Outcome<()> {
         crate::ui::print(&plan.to_text())?;
     }
     let mut table = table(&plan)?;
-    if let Some(split) = scorer.as_ref().and_then(|scorer| scorer.split()) {
+    if let Some(split) = data.as_ref().and_then(|data| data.split()) {
         let _ = write!(
             table,
             "\n{}, {}:\n{}",
@@ -58,9 +58,8 @@ pub(super) async fn run(flags: &PlanFlags, given: Given) -> Outcome<()> {
             split.table
         );
     }
-    let data = scorer.as_ref().map(|scorer| (scorer.train().bytes(), scorer.test().bytes()));
-    let data = data.or(sparse.map(|scorer| scorer.bytes()));
-    let _ = writeln!(table, "\n{}", Memory::of(&plan, model_spec.as_ref(), data.unwrap_or_default())?);
+    let bytes = data.map(|data| data.bytes()).unwrap_or_default();
+    let _ = writeln!(table, "\n{}", Memory::of(&plan, model_spec.as_ref(), bytes)?);
     if plan.has_tables() {
         table += "the rows of embedding tables are spread over all shards, and are not included in these numbers\n";
     }

@@ -1,23 +1,22 @@
 //! Implements `windlass recommend`, which ranks the items that a user has not rated.
 
 use std::collections::{HashMap, HashSet};
-use std::path::Path;
+use std::path::PathBuf;
 
 use serde_json::{Value, json};
 use windlass_common::exit::Exit;
 use windlass_common::plan::{Plan, RatingColumns};
 use windlass_report::csv_row;
 use windlass_worker::data::DataError;
-use windlass_worker::data::ratings::{RatingFiles, RatingReader, key_of};
+use windlass_worker::data::ratings::{RatingReader, for_each_part, key_of, rating_files};
 
 use crate::args::RecommendFlags;
-use crate::config::{columns_in, note_columns};
 use crate::error::{Failure, OrExit, Outcome};
 use crate::evaluation::dataset;
-use crate::evaluation::recommender::Recommender;
+use crate::evaluation::recommender::{Recommender, columns_in, note_columns};
 use crate::run_dir::model_file;
 use crate::ui::format::rating;
-use crate::ui::{print, remark};
+use crate::ui::{print, remark, remark_once};
 
 /// Prints the best items with their predicted ratings.
 pub(super) fn run(flags: &RecommendFlags) -> Outcome<()> {
@@ -36,12 +35,11 @@ pub(super) fn run(flags: &RecommendFlags) -> Outcome<()> {
         return Err(Failure::new(Exit::Input, format!("the model has not been trained on any rating by the user {:?}", flags.user))
             .with_hint("spell the id as in the ratings file; a user whose ratings were all held out for testing is also unknown"));
     }
-    let files =
-        RatingFiles::find(dataset::locate(&plan, flags.data.as_deref())?, schema).or_exit(Exit::Input)?;
+    let files = rating_files(dataset::locate(&plan, flags.data.as_deref())?, schema).or_exit(Exit::Input)?;
     let mut catalog = Catalog::default();
     catalog.read(&files.train, &plan, user).or_exit(Exit::Input)?;
-    match files.test {
-        Some(test) if test.exists() => catalog.read(&test, &plan, user).or_exit(Exit::Input)?,
+    match files.test.first() {
+        Some(test) if test.exists() => catalog.read(&files.test, &plan, user).or_exit(Exit::Input)?,
         Some(test) => remark(&format!(
             "warning: {} is missing, so items that the user rated there may be listed [missing-test-file]",
             test.display()
@@ -71,18 +69,23 @@ struct Catalog {
 }
 
 impl Catalog {
-    fn read(&mut self, file: &Path, plan: &Plan, user: u64) -> Result<(), DataError> {
-        let columns = columns_in(file, plan);
-        let mut reader = RatingReader::open_pairs(file, &columns)?;
-        if columns != RatingColumns::default() || !reader.has_header() {
-            note_columns(file, &reader);
-        }
-        while let Some(row) = reader.next_row()? {
-            let item = key_of(&row.item);
-            self.rated.extend((key_of(&row.user) == user).then_some(item));
-            self.ids.entry(item).or_insert_with(|| row.item.into_owned());
-        }
-        Ok(())
+    fn read(&mut self, files: &[PathBuf], plan: &Plan, user: u64) -> Result<(), DataError> {
+        let columns = columns_in(&files[0], plan, remark_once);
+        let is_unusual =
+            |reader: &RatingReader<'_>| columns != RatingColumns::default() || !reader.has_header();
+        note_columns(
+            &files[0],
+            RatingReader::open_pairs(&files[0], &columns).ok().filter(is_unusual),
+            remark_once,
+        );
+        for_each_part(files, &columns, false, |reader| {
+            while let Some(row) = reader.next_row()? {
+                let item = key_of(&row.item);
+                self.rated.extend((key_of(&row.user) == user).then_some(item));
+                self.ids.entry(item).or_insert_with(|| row.item.into_owned());
+            }
+            Ok(())
+        })
     }
 
     /// The score and the id of each trained item that is not rated, from best to worst.

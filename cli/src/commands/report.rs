@@ -5,13 +5,14 @@ use std::path::{Path, PathBuf};
 
 use windlass_common::exit::Exit;
 use windlass_common::metric::Metric;
-use windlass_common::plan::{LinkRate, Plan};
+use windlass_common::plan::LinkRate;
 use windlass_report::{Setting, SettingKind, Sweep};
 use windlass_study::ROSTER_FILE;
 
 use crate::args::ReportFlags;
 use crate::error::{Failure, OrExit, Outcome};
 use crate::evaluation::dataset::is_built_in;
+use crate::evaluation::family::Family;
 use crate::launcher::check_target_range;
 use crate::reporting::{self, Row, Run, RunRecord, SINGLE_WORKER, Study};
 use crate::run_dir::{PLAN_FILE, RUNS};
@@ -33,9 +34,9 @@ pub(super) fn run(flags: ReportFlags) -> Outcome<()> {
     }
     let sweep =
         flags.vary.as_deref().map(|flag| sweep(flag.trim_start_matches("--"), &records)).transpose()?;
-    let is_sparse = |plan: &Plan| plan.ratings().is_some() || plan.hashed().is_some();
     if flags.data.is_some()
-        && let Some((_, record)) = records.iter().find(|(_, record)| is_sparse(&record.plan))
+        && let Some((_, record)) =
+            records.iter().find(|(_, record)| Family::of_plan(&record.plan) != Family::Dense)
     {
         let message = format!("`--data` cannot be used with runs of `--model {}`", record.plan.model.name);
         return Err(Failure::usage(message).with_hint("remove it; the report compares the recorded metrics"));

@@ -16,16 +16,16 @@ use crate::config::{RunConfig, warn_if_never_evaluated};
 use crate::dashboard;
 use crate::error::Outcome;
 use crate::evaluation::dataset::is_built_in;
-use crate::evaluation::scorer::{Scorer, all_cores};
+use crate::evaluation::family::{Family, Labels, RunData};
 use crate::hosts::Cluster;
 use crate::launcher::signals::Interrupts;
 use crate::launcher::{self, LaunchOptions, Start, limit};
 use crate::reporting::RunRecord;
-use crate::run_dir::{BEST_FILE, MODEL_FILE, PLAN_FILE, model_file};
+use crate::run_dir::{BEST_FILE, MODEL_FILE, PLAN_FILE};
 use crate::ui::format::{pluralize, time};
 use crate::ui::summary::{format_summary, overrun_warning};
 use crate::ui::warning_names::with_name;
-use crate::ui::warnings::{majority_warning, unreported_metric};
+use crate::ui::warnings::{constant_warning, majority_fraction, majority_warning, unreported_metric};
 use crate::ui::{print, privacy, remark, remark_once, shell};
 
 /// With fewer outer steps than this, Nesterov momentum of 0.9 oscillates more than it helps.
@@ -72,9 +72,9 @@ pub(super) async fn launch(
             dashboard::begin(&directory, (Ipv4Addr::LOCALHOST, 0).into(), None).await?
         ));
     }
-    let (scorer, sparse) = (run.planned.scorer.clone(), run.planned.sparse.clone());
+    let data = run.planned.data.clone();
     let summary = run.execute(interrupts).await?;
-    sparse.iter().flat_map(|scorer| scorer.remarks()).for_each(|text| remark_once(&text));
+    data.iter().flat_map(|data| data.remarks()).for_each(|text| remark_once(&text));
     if plan.is_open() {
         let length = match plan.goal() {
             Goal::Rounds(_) => Goal::Rounds(summary.rounds),
@@ -89,10 +89,7 @@ pub(super) async fn launch(
         momentum_warning(&plan, &summary),
         overfitting_warning(&plan, &summary),
         metric_warning(&plan, &directory, &summary, has_target),
-        scorer.and_then(|scorer| classifier_warning(&scorer, &plan, &directory, &summary)),
-        sparse.and_then(|scorer| scorer.final_class_counts()).and_then(|[labels, predictions]| {
-            majority_warning(&plan.data.schema.classes, &labels, &predictions)
-        }),
+        data.and_then(|data| learning_warning(&*data, &plan, &directory, &summary)),
     ];
     for warning in warnings.into_iter().flatten() {
         remark(&format!("warning: {warning}"));
@@ -208,13 +205,19 @@ fn metric_warning(plan: &Plan, directory: &Path, summary: &Summary, has_target: 
     Some(format!("{flags} had no effect, because {problem} [missing-metric]"))
 }
 
-/// A warning if the final model of a dense classifier predicts only the majority class.
-fn classifier_warning(scorer: &Scorer, plan: &Plan, directory: &Path, summary: &Summary) -> Option<String> {
-    // Any other accuracy rules that out, which saves classifying the test set again.
-    summary.launcher.test_accuracy.filter(|&accuracy| accuracy == scorer.majority_accuracy())?;
-    let parameters = model_file::load(&directory.join(MODEL_FILE), plan).ok()?;
-    let predictions = scorer.prediction_counts(&parameters, all_cores()).ok()?;
-    majority_warning(&plan.data.schema.classes, &scorer.label_counts(), &predictions)
+/// A warning if the final model of a built-in run is no better than a constant, or predicts only the majority class.
+fn learning_warning(data: &dyn RunData, plan: &Plan, directory: &Path, summary: &Summary) -> Option<String> {
+    let (labels, loss, accuracy) =
+        (data.labels(), summary.launcher.test_loss?, summary.launcher.test_accuracy);
+    let majority = || {
+        let Labels::Classes(counts) = &labels else { return None };
+        // Any other accuracy rules that out, which saves classifying the test set again.
+        accuracy.filter(|&accuracy| accuracy == majority_fraction(counts))?;
+        let predictions = data.prediction_counts(&directory.join(MODEL_FILE), plan)?;
+        majority_warning(&plan.data.schema.classes, counts, &predictions)
+    };
+    let lr_flag = if plan.mode.local().is_some() { "--local-lr" } else { "--lr" };
+    majority().or_else(|| constant_warning(&labels, loss, accuracy, lr_flag))
 }
 
 /// Of a model with hashed features in a table, only the final one is saved, even if an earlier one was clearly better.
@@ -227,15 +230,16 @@ fn overfitting_warning(plan: &Plan, summary: &Summary) -> Option<String> {
         .reduce(|best, next| if metric.prefers(&next.metrics, &best.metrics) { next } else { best })?;
     let (value, epochs) =
         (metric.value_in(&best.metrics)?, best.examples as f64 / plan.data.train_examples as f64);
-    (plan.hashed().is_some() && plan.has_tables() && metric.oriented(value - last) > NOISE * last.abs()).then(
-        || {
-            format!(
-                "the {metric} was {value:.4} after {epochs:.1} epochs, but is {last:.4} for the saved model \
+    (Family::of_plan(plan) == Family::Hashed
+        && plan.has_tables()
+        && metric.oriented(value - last) > NOISE * last.abs())
+    .then(|| {
+        format!(
+            "the {metric} was {value:.4} after {epochs:.1} epochs, but is {last:.4} for the saved model \
                  [final-model-worse]\n\
                  hint: lower `--epochs` or `--lr`"
-            )
-        },
-    )
+        )
+    })
 }
 
 /// A warning if a script has ended before the last of its `--rounds`.

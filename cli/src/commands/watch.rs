@@ -1,19 +1,15 @@
 //! Implements `windlass watch`, which shows the progress of a run that was started elsewhere.
 
-use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 use windlass_common::exit::Exit;
-use windlass_common::plan::Plan;
 use windlass_common::wire::StopReason;
 use windlass_worker::observer::{Observer, StatusEvent};
 
 use crate::args::WatchFlags;
 use crate::error::{Failure, OrExit, Outcome, interrupted};
-use crate::evaluation::dataset;
-use crate::evaluation::evaluator::{EvalBackend, EvalEvent, EvalTiming, Evaluator};
-use crate::evaluation::sparse;
+use crate::evaluation::evaluator::{EvalEvent, EvalTiming, Evaluator};
+use crate::evaluation::family;
 use crate::launcher::signals::Interrupts;
 use crate::run_dir::discovery::RunAddress;
 use crate::run_dir::metrics::MetricsWriter;
@@ -51,7 +47,7 @@ async fn watch(flags: &WatchFlags, address: &RunAddress) -> Outcome<()> {
     progress.set_plan(&plan);
     let mut evaluator = if flags.data.is_some() || flags.record.is_some() {
         let (loader_plan, data) = (plan.clone(), flags.data.clone());
-        let loading = tokio::task::spawn_blocking(move || load_backend(&loader_plan, data.as_deref()));
+        let loading = tokio::task::spawn_blocking(move || family::load_data(&loader_plan, data.as_deref()));
         let backend = loading.await.or_fail(Exit::System, "could not load the data")??;
         let timing = if flags.record.is_some() { EvalTiming::Complete } else { EvalTiming::Live };
         Some(Evaluator::start(backend, plan.clone(), reader, 0, timing)?)
@@ -95,13 +91,6 @@ async fn watch(flags: &WatchFlags, address: &RunAddress) -> Outcome<()> {
             Err(Failure::new(Exit::Run, format!("run {} failed: {reason}", plan.name)))
         }
     }
-}
-
-fn load_backend(plan: &Plan, data: Option<&Path>) -> Outcome<Arc<dyn EvalBackend>> {
-    Ok(match sparse::of_plan(plan, data)? {
-        Some(scorer) => scorer,
-        None => Arc::new(dataset::of_plan(plan, data)?),
-    })
 }
 
 /// The next evaluation result. Never resolves if there is no evaluator.

@@ -72,8 +72,10 @@ fn check_usable(columns: &[InferredColumn], plan: &Plan, table: &mut Table) -> O
             _ => {}
         }
     }
-    // A study does not accept `--missing mean`. If this is the only problem, loading reports it with its line.
-    let can_fill = plan.data.schema.missing.is_none() && plan.clients.partition != Partition::Own;
+    // Private data does not accept `--missing mean`. If this is the only problem, loading reports it with its line.
+    let can_fill = plan.data.schema.missing.is_none()
+        && plan.clients.partition != Partition::Own
+        && plan.aggregator.privacy.is_none();
     if can_fill && !incomplete.is_empty() && table.has_problems() {
         table.add_problem(format!("missing values in {}", list(&incomplete)), "--missing mean".into());
     }

@@ -1,19 +1,18 @@
 //! Derives every run of a comparison from one set of flags, and rejects the flags that would have no effect.
 
 use serde_json::{Value, json};
-use windlass_common::plan::{LocalWork, Partition, Plan};
+use windlass_common::plan::{Partition, Plan};
 use windlass_report::format::compact_number;
-use windlass_worker::models::{HashedModel, MatrixFactorization};
 
 use super::budget::{Budget, EvaluateEvery, examples_in_epochs, examples_per_update};
 use super::data::Planned;
-use super::plan::base_lr;
 use super::rules::{RULES, Rule, Scope};
 use super::run_config::{RunConfig, Workload, workload};
 use super::settings::BATCH_SIZE;
-use super::{hashed, placeholders, recommender};
+use super::{placeholders, recommender};
 use crate::args::{self, CompareFlags, Given, LearningRate, ModeName, ModeSetting, ModeSpec, TrainingFlags};
 use crate::error::{Failure, Outcome};
+use crate::evaluation::family::Family;
 use crate::ui::format::with_commas;
 
 /// The default number of clients, if any mode is federated.
@@ -32,7 +31,7 @@ const PARAMETERS: [(&str, &str); 3] = [("staleness", "ssp:4"), ("backup", "sync:
 /// Flags that must have the same value in all modes.
 const SHARED: &str = "model data label-column drop-column scale missing decimal classes validation clients partition \
                       categories client-holdout feature-noise epochs rounds evaluate-every seed mode variable \
-                      examples metric test-data categorical user-column item-column rating-column";
+                      examples metric task test-data categorical user-column item-column rating-column";
 /// The flags that a baseline takes besides the shared ones, and those that it takes unless all modes are federated.
 const BASELINE: &str = "batch-size compute-threads join-timeout rejoin-timeout lease stall-timeout";
 const BASELINE_OPTIMIZER: &str = "optimizer weight-decay schedule warmup row-penalty";
@@ -70,7 +69,7 @@ impl Conditions {
             // Each worker is one client, so the default buffer would wait for all of them, much as fedavg does.
             modes.retain(|mode| mode.name != ModeName::Fedbuff);
         }
-        if given.value("model").is_some_and(MatrixFactorization::is_named) && !given.has("modes") {
+        if given.value("model").map(Family::of_model) == Some(Family::Ratings) && !given.has("modes") {
             // Its embedding tables cannot take local steps.
             modes.retain(|mode| !mode.name.is_federated());
         }
@@ -147,17 +146,23 @@ impl Conditions {
         let mut flags = self.flags_of(mode);
         flags.remove("local-lr");
         flags.set("lr", self.lr_flag(mode).as_deref().unwrap_or("auto"));
-        let optimization = parse(&flags)?.optimization;
-        Ok(Some(match optimization.lr {
+        Ok(Some(match parse(&flags)?.optimization.lr {
             Some(LearningRate::Value(lr)) => lr,
             _ if self.has_lr_placeholder() => SCRIPT_LR,
-            _ if mode.name.is_federated() => LocalWork::default().rate,
-            _ if self.is_recommender() && !flags.has("optimizer") => recommender::ADAGRAD_LR,
-            _ if self.is_hashed() == Some(true) && !flags.has("optimizer") => hashed::FTRL_LR,
-            _ if self.is_hashed() == Some(true) => hashed::default_lr(optimization.optimizer),
-            _ if self.is_recommender() => recommender::base_lr(optimization.optimizer),
-            _ => base_lr(&optimization.optimizer),
+            _ => {
+                let mut defaults = self.flags_of(mode).filter(|flag| !is_in("lr local-lr server-lr", flag));
+                Self::select(mode, &mut defaults);
+                self.config_of(defaults, None)?.base_lr()?
+            }
         }))
+    }
+
+    /// Adds the flags that select a mode.
+    fn select(mode: ModeSpec, flags: &mut Given) {
+        flags.set("mode", mode.name);
+        if let (Some(flag), Some(parameter)) = (parameter_flag(mode.name), mode.parameter) {
+            flags.set(flag, parameter);
+        }
     }
 
     /// The run of one mode. `lr` is that of its gradient steps, as in [`Self::untuned_lr`].
@@ -166,10 +171,7 @@ impl Conditions {
     /// If a flag is invalid.
     pub(crate) fn config(&self, mode: ModeSpec, lr: Option<f64>) -> Outcome<RunConfig> {
         let mut flags = self.flags_of(mode);
-        flags.set("mode", mode.name);
-        if let (Some(flag), Some(parameter)) = (parameter_flag(mode.name), mode.parameter) {
-            flags.set(flag, parameter);
-        }
+        Self::select(mode, &mut flags);
         let script_lr = lr.filter(|_| self.has_lr_placeholder());
         match lr {
             Some(_) if script_lr.is_some() => flags = flags.filter(|flag| !is_in("lr local-lr", flag)),
@@ -195,7 +197,9 @@ impl Conditions {
         if let (true, Some(lr)) = (is_federated, self.shared.value("local-lr")) {
             shared.set("lr", lr);
         }
-        shared.set("clients", clients);
+        if !self.has_clients_by_column() {
+            shared.set("clients", clients);
+        }
         shared.set("workers", 1);
         shared.set("servers", 1);
         Self { shared, own: Vec::new(), ..self.clone() }
@@ -320,12 +324,16 @@ impl Conditions {
         self.trains_clients(mode) || mode.name.is_federated() && self.has_lr_placeholder()
     }
 
-    fn is_recommender(&self) -> bool {
-        self.shared.value("model").is_some_and(MatrixFactorization::is_named)
+    /// The family of the built-in model, if a flag or the data has named one.
+    pub(crate) fn family(&self) -> Option<Family> {
+        self.shared.value("model").map(Family::of_model)
     }
 
-    fn is_hashed(&self) -> Option<bool> {
-        self.shared.value("model").map(HashedModel::is_named)
+    fn has_clients_by_column(&self) -> bool {
+        self.shared
+            .value("partition")
+            .and_then(|text| text.parse::<Partition>().ok())
+            .is_some_and(|it| it.group_column().is_some())
     }
 
     fn scope(&self, mode: ModeSpec) -> Scope {
@@ -334,8 +342,7 @@ impl Conditions {
             mode: if is_diloco { ModeName::Sync } else { mode.name },
             is_script: self.workload.script().is_some(),
             has_custom_model: self.workload.has_custom_model(),
-            is_recommender: self.is_recommender(),
-            is_hashed: self.is_hashed(),
+            family: self.family(),
             has_lr_placeholder: self.has_lr_placeholder(),
             has_interval: is_diloco,
             in_flight: 1,
@@ -503,14 +510,14 @@ impl Conditions {
         if self.workload.script().is_some() {
             return Ok(());
         }
-        if self.modes.iter().any(|mode| mode.name.is_federated()) {
+        if self.modes.iter().any(|mode| mode.name.is_federated()) && !self.has_clients_by_column() {
             // Federated modes sample from the clients. The other modes train on the union of the same partitions.
             self.shared.set_default("clients", CLIENTS.max(flags.cluster.workers));
         }
         if self.modes.iter().any(|mode| !mode.name.is_federated()) {
             self.shared.set_default(
                 "batch-size",
-                if self.is_recommender() { recommender::BATCH_SIZE } else { BATCH_SIZE },
+                if self.family() == Some(Family::Ratings) { recommender::BATCH_SIZE } else { BATCH_SIZE },
             );
         }
         // The learning rate is constant, like that of the clients.

@@ -1,8 +1,8 @@
 //! Builds the federated and emulated parts of a plan.
 
 use windlass_common::plan::{
-    Aggregation, ClientWeighting, Clients, Fedavg, Heterogeneity, Hosting, LocalWork, Partition, Plan,
-    ROUNDS_MAX, Sampler, StragglerWork,
+    Aggregation, COHORT_MAX, ClientWeighting, Clients, Fedavg, Heterogeneity, Hosting, LocalWork, Partition,
+    Plan, ROUNDS_MAX, Sampler, StragglerWork,
 };
 
 use super::model_spec::ModelSpec;
@@ -13,6 +13,34 @@ use crate::args::{HostingFlag, ModeName, OrInf, StragglerWorkFlag, TrainingFlags
 const FRACTION: f64 = 0.1;
 /// The default batch size of a client.
 const LOCAL_BATCH_SIZE: u32 = 10;
+/// If a column defines the clients, a round has at least this many of them by default.
+const COUNTED_COHORT_MIN: u32 = 10;
+
+impl RunConfig {
+    /// Whether a column of the data decides the number of clients.
+    pub(super) fn counts_clients(&self) -> bool {
+        self.settings.federated.clients.is_none()
+            && self.settings.federated.partition.group_column().is_some()
+    }
+
+    /// These settings for a column that has so many clients.
+    pub(super) fn with_counted_clients(&self, count: u32) -> Self {
+        let mut config = self.clone();
+        let (flags, cluster) = (&mut config.settings.federated, &mut config.settings.cluster);
+        flags.clients = Some(count);
+        if self.specified_workers().is_none() && self.ranks.is_none() && self.nodes.is_empty() {
+            cluster.workers = cluster.workers.min(count);
+        }
+        if flags.cohort.is_none() && flags.fraction.is_none() {
+            let cohort = cohort_of(FRACTION, count)
+                .max(COUNTED_COHORT_MIN)
+                .max(cluster.workers)
+                .max(flags.quorum.unwrap_or(0));
+            flags.cohort = Some(cohort.min(count).min(flags.ask.unwrap_or(COHORT_MAX)));
+        }
+        config
+    }
+}
 
 /// The clients of a plan. Their sizes are filled in when the data is loaded.
 pub(super) fn clients(config: &RunConfig, script: Option<&ModelSpec>) -> Clients {

@@ -3,19 +3,18 @@
 use std::path::Path;
 
 use windlass_common::exit::Exit;
-use windlass_common::plan::{HashedSchema, Plan};
-use windlass_worker::data::hashed::{LabelKind, Scan, scan};
+use windlass_common::plan::{HashedSchema, Partition, Plan};
+use windlass_worker::data::hashed::{LabelKind, Scan, digest, scan};
 use windlass_worker::data::{
     ColumnKind, DataError, Extent, FileKind, Hashing, InferredColumn, preview_names,
 };
-use windlass_worker::models::HashedModel;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::run_config::RunConfig;
 use super::table::{Table, list, note_if_named_like_ids, note_row_number, select_all, warn_if_similar};
-use crate::args::ScaleFlag;
+use crate::args::{ScaleFlag, Task};
 use crate::error::{Failure, OrExit, Outcome};
-use crate::evaluation::hashed::SAMPLE_ROWS_MAX;
+use crate::evaluation::SAMPLE_ROWS_MAX;
 use crate::evaluation::memo::Memo;
 use crate::ui::format::{pluralize, with_commas};
 use crate::ui::{remark_once, shell};
@@ -31,22 +30,21 @@ const VALUE_MAX: f32 = 20.0;
 const COLUMN_FLAGS: [&str; 6] = ["label-column", "drop-column", "categorical", "missing", "decimal", "scale"];
 
 impl RunConfig {
-    /// Sets the schema, the number of examples and the fingerprint.
-    pub(super) fn scan_hashed_data(&self, plan: &mut Plan, path: &Path) -> Outcome<()> {
+    /// Sets the schema, the number of examples and the fingerprint. Returns the mean and the largest squared norm of a
+    /// row's features.
+    pub(super) fn scan_hashed_data(&self, plan: &mut Plan, path: &Path) -> Outcome<[f64; 2]> {
         static SCANS: Memo<Scan> = Memo::new();
         let Some(mut table) = Table::open(plan, path, !self.given.has("label-column"))? else {
             let message =
-                format!("the model {} needs text files, and {} has none", plan.model.name, path.display());
-            return Err(Failure::new(Exit::Input, message)
-                .with_hint("pass `--data` with a CSV, TSV or LIBSVM file, or a directory of such files"));
+                format!("the model {} needs a table, and {} has none", plan.model.name, path.display());
+            return Err(Failure::new(Exit::Input, message).with_hint(
+                "pass `--data` with a CSV, TSV, LIBSVM or Parquet file, or a directory of such files",
+            ));
         };
         let initial = self.initial_hashed_plan(plan)?;
         self.choose_features(plan, &mut table, initial.as_ref())?;
-        let is_regression = match &initial {
-            Some(initial) => Some(initial.is_regression()),
-            None if plan.model.name == HashedModel::LINEAR => Some(true),
-            None => (!plan.data.schema.classes.is_empty()).then_some(false),
-        };
+        let is_regression =
+            initial.as_ref().map(Plan::is_regression).or(self.task().map(|task| task == Task::Regression));
         let files = &table.files.train;
         let key = format!("{:?}", (files, &plan.data.label_column, &plan.data.schema, is_regression));
         let scan = SCANS.get(key, || scan(plan, path, files, is_regression).or_exit(Exit::Input))?;
@@ -62,8 +60,11 @@ impl RunConfig {
         if table.files.test.is_empty() {
             self.warn_if_split_differs(plan, "pass `--test-data` with rows that neither run trains on");
         }
+        hashed_mut(plan).digest = digest(plan, files).or_exit(Exit::Input)?;
         announce(plan, path, &table, &scan);
-        Ok(())
+        let is_scaled =
+            plan.hashed().is_some_and(|hashed| hashed.numeric.values().any(|&moments| moments != [0.0, 1.0]));
+        Ok(if is_scaled { scan.squared_norms } else { scan.unscaled_squared_norms })
     }
 
     /// The plan of `--init-from`, which defines what the model's weights mean.
@@ -75,7 +76,7 @@ impl RunConfig {
                 "pass the directory of a run of this model; a federated run needs a federated one, with the same `--hash-bits`",
             )
         })?;
-        if let Some(flag) = ["categorical", "classes", "scale", "missing"]
+        if let Some(flag) = ["categorical", "classes", "scale", "missing", "task"]
             .into_iter()
             .find(|flag| self.flags_overridden_by(&initial).contains(flag))
         {
@@ -93,6 +94,13 @@ impl RunConfig {
     fn choose_features(&self, plan: &mut Plan, table: &mut Table, initial: Option<&Plan>) -> Outcome<()> {
         if table.overview.kind == FileKind::Libsvm {
             hashed_mut(plan).libsvm |= initial.is_none();
+            if plan.clients.partition.group_column().is_some() {
+                return Err(Failure::usage(format!(
+                    "`--partition {}` cannot be used with a LIBSVM file",
+                    plan.clients.partition
+                ))
+                .with_hint("it has no columns, so partition it by its labels, as with `dirichlet:0.5`"));
+            }
             return COLUMN_FLAGS.into_iter().find(|flag| self.given.has(flag)).map_or(Ok(()), |flag| {
                 Err(Failure::usage(format!("`--{flag}` cannot be used with a LIBSVM file"))
                     .with_hint("remove the flag"))
@@ -202,19 +210,15 @@ fn announce(plan: &Plan, path: &Path, table: &Table, scan: &Scan) {
     let (numeric, hashed_columns): (Vec<_>, Vec<_>) =
         schema.features.iter().partition(|name| hashed.numeric.contains_key(*name));
     let task = match hashed.target {
-        Some(_) => "a continuous label, so this is a regression".to_owned(),
+        Some(_) => "a numeric label, so this is a regression".to_owned(),
         None => format!("{} classes", schema.classes.len()),
     };
     let (rows, files) = (pluralize(hashed.rows(), "row"), pluralize(scan.files.len() as u64, "file"));
     let held_out = (hashed.test_rows > 0)
         .then(|| format!("; {} are held out for testing", with_commas(hashed.test_rows)));
     remark_once(&format!("note: {shown} has {rows} in {files}, and {task}{}", held_out.unwrap_or_default()));
-    let ignored = Vec::from_iter(table.files.ignored.iter().map(|file| file.display().to_string()));
-    for (title, names) in [
-        ("numeric columns", numeric),
-        ("hashed columns", hashed_columns),
-        ("ignoring", ignored.iter().collect()),
-    ] {
+    scan.warnings.iter().for_each(|warning| remark_once(&format!("warning: {warning}")));
+    for (title, names) in [("numeric columns", numeric), ("hashed columns", hashed_columns)] {
         if !names.is_empty() {
             let words = Vec::from_iter(names.iter().map(|name| shell::word(name).into_owned()));
             remark_once(&format!("note: {title}: {}", list(&words)));
@@ -228,7 +232,7 @@ fn announce(plan: &Plan, path: &Path, table: &Table, scan: &Scan) {
             note_row_number(name);
         }
     }
-    if scan.is_sorted {
+    if scan.is_sorted && plan.clients.partition == Partition::Iid {
         remark_once(&format!(
             "warning: {shown} is sorted by its label, and each worker or client reads only some stretches of \
              it, so the model may be worse [sorted-labels]\n\

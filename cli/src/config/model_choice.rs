@@ -4,11 +4,12 @@ use windlass_common::exit::Exit;
 use windlass_common::metric::{ACCURACY, AUC, LOG_LOSS, LOSS, RMSE};
 use windlass_common::plan::{Model, Partition, Plan};
 use windlass_worker::data::hashed::is_continuous;
-use windlass_worker::data::{ColumnKind, Data, Extent, FileKind, Hashing, Inference, check_input_shape};
+use windlass_worker::data::{ColumnKind, Data, Extent, FileKind, Hashing, check_input_shape};
 use windlass_worker::models::{HashedModel, by_name};
 
 use super::run_config::{DEFAULT_MODEL, RunConfig, Workload, data_source};
 use super::table::Table;
+use crate::args::Task;
 use crate::error::{Failure, OrExit, Outcome};
 use crate::ui::format::pluralize;
 use crate::ui::{remark_once, shell};
@@ -21,6 +22,10 @@ impl RunConfig {
     pub(super) fn hashed_model_for_data(&self, draft: &Plan) -> Option<&'static str> {
         let flags = &self.settings.data;
         let is_open = flags.model.is_none() && self.init_from.is_none() && self.workload == Workload::BuiltIn;
+        if is_open && self.task() == Some(Task::Regression) {
+            remark_once("note: using `--model linear` for a regression");
+            return Some(HashedModel::LINEAR);
+        }
         if !is_open || !flags.categories.is_empty() || draft.clients.partition == Partition::Own {
             return None;
         }
@@ -32,7 +37,7 @@ impl RunConfig {
             FileKind::Libsvm => (HashedModel::LOGISTIC, "a LIBSVM file".to_owned()),
             _ if table.files.are_parts => (HashedModel::LOGISTIC, "a directory of part files".to_owned()),
             _ if !flags.categorical.is_empty() => (HashedModel::LOGISTIC, "`--categorical`".to_owned()),
-            _ => hashed_model_for_columns(&plan, &table, table.infer(&plan, Extent::Sample).ok()?)?,
+            _ => hashed_model_for_columns(&plan, &table, self.task(), Extent::Sample)?,
         };
         if !table.has_problems() {
             remark_once(&format!("note: using `--model {name}` for {reason}"));
@@ -42,8 +47,14 @@ impl RunConfig {
 }
 
 /// The model that a table's columns call for, and why.
-fn hashed_model_for_columns(plan: &Plan, table: &Table, found: Inference) -> Option<(&'static str, String)> {
-    let is_continuous = found.is_continuous && plan.data.schema.classes.is_empty();
+fn hashed_model_for_columns(
+    plan: &Plan,
+    table: &Table,
+    task: Option<Task>,
+    extent: Extent,
+) -> Option<(&'static str, String)> {
+    let found = table.infer(plan, extent).ok()?;
+    let is_continuous = found.is_continuous && task.is_none();
     if is_continuous && found.extent == Extent::Whole {
         return Some((HashedModel::LINEAR, "a continuous label".to_owned()));
     }
@@ -52,8 +63,8 @@ fn hashed_model_for_columns(plan: &Plan, table: &Table, found: Inference) -> Opt
     }
     // Later rows may have more categories, or fill the gaps between numbered classes.
     let is_in_doubt = is_continuous || found.columns.iter().any(|column| column.kind != ColumnKind::Numeric);
-    let whole = (is_in_doubt && found.extent == Extent::Sample).then(|| table.infer(plan, Extent::Whole))?;
-    hashed_model_for_columns(plan, table, whole.ok()?)
+    (is_in_doubt && found.extent == Extent::Sample)
+        .then(|| hashed_model_for_columns(plan, table, task, Extent::Whole))?
 }
 
 /// Checks that a built-in model has the metric of `--metric`.
@@ -81,7 +92,12 @@ pub(super) fn check_metric(plan: &Plan) -> Outcome<()> {
 ///
 /// # Errors
 /// If the requested model does not fit, or a model is to be chosen for labels that do not look like classes.
-pub(super) fn choose(requested: Option<&str>, plan: &Plan, data: &Data) -> Outcome<Model> {
+pub(super) fn choose(
+    requested: Option<&str>,
+    task: Option<Task>,
+    plan: &Plan,
+    data: &Data,
+) -> Outcome<Model> {
     let (features, classes) = (data.train.feature_count(), data.train.classes());
     let fitting = match requested {
         Some("softmax") => format!("mlp:{features}-{classes}"),
@@ -89,11 +105,12 @@ pub(super) fn choose(requested: Option<&str>, plan: &Plan, data: &Data) -> Outco
     };
     let name = requested.unwrap_or(&fitting);
     let model = by_name(name).or_fail(Exit::Usage, "--model")?;
-    // `--classes`, or a model with one output per label, confirms that the labels are classes.
-    let is_confirmed =
-        !plan.data.schema.classes.is_empty() || requested.is_some() && model.input().classes == classes;
+    // A flag, or a model with one output per label, confirms that the labels are classes.
+    let is_confirmed = task == Some(Task::Classification)
+        || !plan.data.schema.classes.is_empty()
+        || requested.is_some() && model.input().classes == classes;
     if !is_confirmed && !data.names.features.is_empty() {
-        check_labels(&plan.data.label_column, data, &fitting)?;
+        check_labels(&plan.data.label_column, data)?;
     }
     check_input_shape(name, model.input(), data).map_err(|error| {
         Failure::of(Exit::Input, error)
@@ -119,10 +136,10 @@ fn default_for(features: usize, classes: usize) -> String {
     }
 }
 
-fn check_labels(column: &str, data: &Data, fitting: &str) -> Outcome<()> {
+fn check_labels(column: &str, data: &Data) -> Outcome<()> {
     let (labels, rows) = (&data.names.classes, data.train.len() + data.test.len());
     let count = labels.len();
-    let confirm = format!("if these are {count} classes, pass `--model {fitting}`");
+    let confirm = format!("if these are {count} classes, pass `--task classification`");
     let (problem, hint) = if count == 1 {
         (
             "has only one class".to_owned(),

@@ -3,20 +3,22 @@
 use windlass_common::exit::Exit;
 use windlass_common::optimizer::Optimizer;
 use windlass_common::plan::{
-    Aggregation, CUSTOM_MODEL, Cluster, Codecs, Data, FORMAT, LocalWork, Membership, Mode, Model, Partition,
-    Plan, Sampler, Schema, StaleGradientPolicy, SyncInterval, Training,
+    Aggregation, CUSTOM_MODEL, Cluster, Codecs, Data, FORMAT, Membership, Mode, Model, Partition, Plan,
+    Sampler, Schema, StaleGradientPolicy, SyncInterval, Training, WORKERS_MAX,
 };
 use windlass_common::schedule::{Schedule, ScheduleShape};
 
 use super::model_spec::ModelSpec;
 use super::run_config::{DEFAULT_MODEL, LR_FACTOR_MAX, RunConfig};
 use super::settings::BATCH_SIZE;
-use super::{federated, privacy, recommender, rules};
+use super::{family, federated, hashed_defaults, privacy, rules};
 use crate::args::{MembershipFlag, ModeName, OrInf};
 use crate::error::{Failure, OrExit, Outcome};
 
 /// The default staleness bound of ssp.
 const STALENESS: u64 = 4;
+/// The number of clients in a draft, if the data has yet to decide it.
+const DRAFT_CLIENTS: u32 = WORKERS_MAX;
 /// The default number of epochs.
 const EPOCHS: f64 = 8.0;
 
@@ -34,6 +36,15 @@ impl RunConfig {
             return Ok(plan);
         }
         self.check_combinations()?;
+        self.check_task()?;
+        if self.counts_clients() {
+            // Until the data is read, any number that the flags need will do.
+            let flags = &self.settings.federated;
+            let needed = [flags.cohort, flags.ask, flags.quorum, self.settings.cluster.workers_max]
+                .into_iter()
+                .flatten();
+            return self.with_counted_clients(needed.fold(DRAFT_CLIENTS, u32::max)).draft(name);
+        }
         let placeholder = ModelSpec::placeholder();
         let is_script = self.workload.script().is_some();
         let plan = self.skeleton(name, is_script.then_some(&placeholder))?;
@@ -171,11 +182,7 @@ impl RunConfig {
         };
         plan.aggregator.rule = self.custom_rule(script)?;
         privacy::draft(settings.privacy, &self.given, &mut plan)?;
-        if let Some(name) = self.recommender() {
-            self.draft_recommender(&name, &mut plan)?;
-        } else if let Some(name) = self.hashed_model() {
-            self.draft_hashed(&name, &mut plan)?;
-        }
+        self.draft_family(&mut plan)?;
         Ok(plan)
     }
 
@@ -224,19 +231,14 @@ impl RunConfig {
 
 /// A flag to retry a diverged run with: a tenth of its learning rate, and at most the default.
 pub(crate) fn lower_lr_flag(plan: &Plan) -> String {
-    let (flag, lr, default) = match plan.mode.local() {
-        Some(local) => ("--local-lr", local.rate, LocalWork::default().rate),
-        None if plan.ratings().is_some() => ("--lr", plan.schedule.rate, recommender::default_lr(plan)),
-        None => ("--lr", plan.schedule.rate, default_lr(&plan.optimizer, &plan.mode, plan.cluster.workers)),
-    };
-    let lower = (lr / 10.0).min(default);
-    // Round to two digits, because a tenth of 0.7 is 0.06999999999999999.
-    format!("{flag} {}", format!("{lower:.1e}").parse().unwrap_or(lower))
+    let flag = if plan.mode.local().is_some() { "--local-lr" } else { "--lr" };
+    // A tenth of 0.7 is 0.06999999999999999.
+    format!("{flag} {}", hashed_defaults::rounded((family::lr_of(plan) / 10.0).min(family::default_lr(plan))))
 }
 
 /// The default peak learning rate. Averaging n gradients allows an n times higher one (Goyal et al. 2017, section
 /// 2.1), up to a limit. Adaptive optimizers use the same one for any n.
-fn default_lr(optimizer: &Optimizer, mode: &Mode, workers: u32) -> f64 {
+pub(super) fn default_lr(optimizer: &Optimizer, mode: &Mode, workers: u32) -> f64 {
     let is_adaptive =
         !matches!(optimizer, Optimizer::Sgd(_) | Optimizer::Momentum(_) | Optimizer::Nesterov(_));
     let averaged = match mode {

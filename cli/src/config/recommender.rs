@@ -6,13 +6,15 @@ use windlass_common::exit::Exit;
 use windlass_common::optimizer::Optimizer;
 use windlass_common::plan::{Mode, Model, Plan, RatingColumns, RatingScale, RatingSchema};
 use windlass_worker::data::ratings::{
-    RatingData, RatingFiles, RatingReader, Ratings, TestRatings, adapt_columns, read_header,
+    RatingData, RatingReader, Ratings, TestRatings, rating_files, read_header,
 };
 use windlass_worker::models::MatrixFactorization;
 
 use super::run_config::{LR_FACTOR_MAX, RunConfig, utf8};
+use super::table::note_other_files;
 use crate::error::{Failure, OrExit, Outcome};
 use crate::evaluation::ratings::RatingScorer;
+use crate::evaluation::recommender::{columns_in, note_columns};
 use crate::run_dir::{PLAN_FILE, read_plan};
 use crate::ui::format::pluralize;
 use crate::ui::remark_once;
@@ -20,7 +22,7 @@ use crate::ui::remark_once;
 /// The default batch size. A rating is so cheap that smaller batches would spend their time on round trips.
 pub(super) const BATCH_SIZE: u32 = 256;
 /// The learning rate of the default optimizer.
-pub(super) const ADAGRAD_LR: f64 = 0.15;
+const ADAGRAD_LR: f64 = 0.15;
 const EPOCHS: f64 = 20.0;
 /// A small file gets more epochs, so that each worker takes this many steps.
 const STEPS_MIN: f64 = 400.0;
@@ -30,35 +32,7 @@ const DECAY_MAX: f64 = 0.07;
 /// A bias is then estimated as if its row had this many more ratings at the mean.
 const ROW_PENALTY: f64 = 3.0;
 
-/// The columns with which to read a file that may have another layout than the plan's training file.
-pub(crate) fn columns_in(file: &Path, plan: &Plan) -> RatingColumns {
-    let Some(schema) = plan.ratings() else { return RatingColumns::default() };
-    let columns = adapt_columns(schema, file);
-    let RatingColumns { user, item, rating } = &schema.columns;
-    let flags = [(user, &columns.user), (item, &columns.item), (rating, &columns.rating)];
-    if flags.iter().any(|(given, adapted)| given.is_some() && given != adapted) {
-        remark_once(&format!(
-            "note: the header of {} takes precedence over the column positions of the run {}",
-            file.display(),
-            plan.name
-        ));
-    }
-    columns
-}
-
-/// Tells the user which columns of a file are read.
-pub(crate) fn note_columns(file: &Path, reader: &RatingReader<'_>) {
-    remark_once(&format!("note: reading {} (columns: {})", file.display(), reader.describe_columns()));
-}
-
 impl RunConfig {
-    /// The name of the model of a new run, if that is known to be the recommender. A rank other than 0 may lack the run
-    /// of `--init-from`.
-    pub(super) fn recommender(&self) -> Option<String> {
-        let name = self.requested_model().ok()??;
-        (MatrixFactorization::is_named(&name) && !self.workload.has_custom_model()).then_some(name)
-    }
-
     /// The optimizer of the flags, with the recommender's defaults.
     pub(super) fn recommender_optimizer(&self, default_decay: f64) -> Outcome<Optimizer> {
         let (typed, decay) = (self.given.value("optimizer"), self.settings.optimization.weight_decay);
@@ -102,9 +76,11 @@ impl RunConfig {
             Failure::usage(format!("the model {} requires `--data`", plan.model.name))
                 .with_hint("pass a file with a user, an item and a rating on each line")
         })?;
-        let files = RatingFiles::find(&path, &schema).or_exit(Exit::Input)?;
+        let files = rating_files(&path, &schema).or_exit(Exit::Input)?;
+        note_other_files(&files, schema.test_path.as_ref());
+        let first = &files.train[0];
         if let Some(initial) = self.initial_plan()? {
-            let (typed, inherited) = (schema.columns, columns_in(&files.train, &initial));
+            let (typed, inherited) = (schema.columns, columns_in(first, &initial, remark_once));
             schema.columns = RatingColumns {
                 user: typed.user.or(inherited.user),
                 item: typed.item.or(inherited.item),
@@ -112,16 +88,12 @@ impl RunConfig {
             };
         }
         // This also rejects positions that do not fit the file.
-        let described =
-            RatingReader::open(&files.train, &schema.columns).or_exit(Exit::Input)?.describe_columns();
-        schema.header = read_header(&files.train, &schema.columns);
+        let described = RatingReader::open(first, &schema.columns).or_exit(Exit::Input)?.describe_columns();
+        schema.header = read_header(first, &schema.columns);
         let data = RatingData::load(plan, &schema, &path).or_exit(Exit::Input)?;
-        // With validation, a mistake in the test file would otherwise show only after training. Without it, the
-        // file is read below, and a pipe can be read only once.
-        if let TestRatings::File(file, columns) = &data.test
-            && (plan.data.validation > 0 || file.is_file())
-        {
-            note_columns(file, &RatingReader::open(file, columns).or_exit(Exit::Input)?);
+        // With validation, a mistake in the test file would otherwise show only after training.
+        if let (TestRatings::File(_, columns), [file, ..]) = (&data.test, &files.test[..]) {
+            note_columns(file, Some(RatingReader::open(file, columns).or_exit(Exit::Input)?), remark_once);
         }
         schema.scale = self.rating_scale(&plan.model, &data.train, &path)?;
         let count = data.train.values.len() as u64;
@@ -140,7 +112,7 @@ impl RunConfig {
             pluralize(users, "user"),
             pluralize(items, "item"),
         ));
-        if files.test.is_none() {
+        if files.test.is_empty() {
             self.warn_if_split_differs(plan, "pass `--test-data` with ratings that neither run trains on");
         }
         if let Some((kind, _)) = [("user", users), ("item", items)].iter().find(|(_, ids)| *ids == count) {

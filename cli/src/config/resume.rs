@@ -8,6 +8,9 @@ use super::rules::{self, OnResume, RULES, Rule, Scope};
 use super::run_config::{RunConfig, Workload};
 use super::{federated, privacy, process_group};
 use crate::error::{Failure, OrExit, Outcome};
+use crate::evaluation::dataset;
+use crate::evaluation::family::RunData;
+use crate::evaluation::scorer::ClientSplit;
 
 impl RunConfig {
     /// The plan with which a run resumes, before its data is loaded. Flags that the user omits keep the run's
@@ -54,7 +57,7 @@ impl RunConfig {
     /// As [`Self::resumed_draft`], or if the data is not the run's.
     pub(crate) fn resumed_plan(&self, before: &Plan) -> Outcome<Planned> {
         let mut planned = self.with_data_of(self.resumed_draft(before)?)?;
-        if let Some(scorer) = &planned.scorer {
+        if let Some(scorer) = planned.data.as_ref().and_then(|data| data.in_memory()) {
             let plan = &mut planned.plan;
             if self.given.has("scale")
                 && self.scale_of(&plan.data.schema, &plan.model, scorer.train()) != plan.data.schema.scale
@@ -62,7 +65,7 @@ impl RunConfig {
                 return Err(differing_flag(before, "scale", true));
             }
             if plan.clients.sizes.is_empty() {
-                plan.clients.sizes = scorer.sizes().unwrap_or_default();
+                plan.clients.sizes = scorer.split().map(ClientSplit::sizes).unwrap_or_default();
             }
         }
         planned.plan.check().or_exit(Exit::Usage)?;
@@ -132,10 +135,7 @@ impl RunConfig {
     /// Applies the new location of a test file. Adding one would change which examples are trained on.
     fn change_test_data(&self, plan: &mut Plan) -> Outcome<()> {
         let Some(path) = self.test_path()? else { return Ok(()) };
-        let schema = &mut plan.data.schema;
-        let Some(stored) =
-            schema.ratings.as_mut().map_or(&mut schema.test_path, |ratings| &mut ratings.test_path)
-        else {
+        let Some(stored) = dataset::test_path_mut(plan) else {
             return Err(fixed_setting(plan, "it started without `--test-data`"));
         };
         *stored = path;

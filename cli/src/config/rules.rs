@@ -9,8 +9,9 @@ use super::hashed::HASH_BITS;
 use super::model_choice;
 use super::run_config::RunConfig;
 use super::table::select_all;
-use crate::args::{MembershipFlag, ModeName, OrInf, ScaleFlag};
+use crate::args::{MembershipFlag, ModeName, OrInf, ScaleFlag, Task};
 use crate::error::{Failure, Outcome};
+use crate::evaluation::family::Family;
 
 use ModeName::{Async, Batchsync, Fedasync, Fedavg as FedavgMode, Fedbuff, Softsync, Ssp, Sync};
 use OnResume::{Changes, Keeps, Rejected};
@@ -99,10 +100,11 @@ pub(super) const RULES: &[Rule] = &[
     rule("examples",           NoScript,        ANY,       Keeps(|c, p| c.settings.custom.examples.is_none_or(|n| n == p.data.train_examples))).dense_only(),
     rule("data",               NoScript,        ANY,       Changes),
     rule("label-column",       NoScript,        ANY,       Keeps(same_label_column)).not_for_ratings(),
+    rule("task",               NoScript,        ANY,       Keeps(|c, p| c.settings.data.task.is_none_or(|task| (task == Task::Regression) == p.is_regression()))),
     rule("drop-column",        NoScript,        ANY,       Keeps(|c, p| select_all(&c.settings.data.drop_column, &p.data.schema.columns) == p.data.schema.dropped)).not_for_ratings(),
     // The scale of a dense model depends on the data, so it is compared once they are loaded.
     rule("scale",              NoScript,        ANY,       Keeps(same_hashed_scale)).not_for_ratings(),
-    rule("missing",            NoScript,        ANY,       Keeps(|c, p| c.schema().missing.is_some() == p.data.schema.missing.is_some())).not_for_ratings(),
+    rule("missing",            NoScript,        ANY,       Keeps(|c, p| c.settings.data.missing.is_none() && Family::of_plan(p) == Family::Dense || c.schema().missing.is_some() == p.data.schema.missing.is_some())).not_for_ratings(),
     rule("decimal",            NoScript,        ANY,       Keeps(|c, p| c.schema().decimal == p.data.schema.decimal)).not_for_ratings(),
     rule("categories",         NoScript,        ANY,       Keeps(|c, p| c.agrees_with_categories(&p.data.schema.categories, &p.data.schema.columns))).dense_only(),
     rule("classes",            All,             ANY,       Keeps(|c, p| c.settings.data.classes.is_empty() || c.settings.data.classes == p.data.schema.classes)).not_for_ratings(),
@@ -202,9 +204,8 @@ pub(super) struct Scope {
     pub(super) has_custom_model: bool,
     /// Whether the script's command has `{lr}`, or may have it at a site.
     pub(super) has_lr_placeholder: bool,
-    pub(super) is_recommender: bool,
-    /// Whether the model has hashed features, or `None` if the data has yet to decide that.
-    pub(super) is_hashed: Option<bool>,
+    /// The family of the model, or `None` if the data has yet to decide it.
+    pub(super) family: Option<Family>,
     /// Whether workers take local steps between synchronizations.
     pub(super) has_interval: bool,
     /// The number of pushes that a worker may have in flight.
@@ -219,16 +220,7 @@ impl Scope {
             is_script: config.workload.script().is_some(),
             has_custom_model: config.workload.has_custom_model(),
             has_lr_placeholder: config.script_lr.is_some() || config.has_sample,
-            is_recommender: config
-                .stored_plan
-                .as_ref()
-                .map_or_else(|| config.recommender().is_some(), |plan| plan.ratings().is_some()),
-            is_hashed: match &config.stored_plan {
-                Some(plan) => Some(plan.hashed().is_some()),
-                None if config.hashed_model().is_some() => Some(true),
-                None => (config.settings.data.model.is_some() || config.workload.has_custom_model())
-                    .then_some(false),
-            },
+            family: config.family(),
             has_interval: config.settings.mode.sync_every.is_some(),
             in_flight: config.settings.mode.in_flight.unwrap_or(1),
         }
@@ -239,8 +231,7 @@ impl Scope {
         Self {
             mode: ModeName::of(&plan.mode),
             has_custom_model: plan.model.name == CUSTOM_MODEL,
-            is_recommender: plan.ratings().is_some(),
-            is_hashed: Some(plan.hashed().is_some()),
+            family: Some(Family::of_plan(plan)),
             has_interval: plan.training.interval.is_some(),
             in_flight: plan.mode.in_flight(),
             ..Self::of(config)
@@ -297,12 +288,12 @@ impl Rule {
                 "set it on the script's optimizer; the flag only sets the outer optimizer of `--mode diloco`, \
                  `--sync-every` and the federated modes",
             )),
-            Recommender if !scope.is_recommender => Err(Failure::usage(format!("`--{}` requires `--model mf:FACTORS`", self.flag))
+            Recommender if scope.family != Some(Family::Ratings) => Err(Failure::usage(format!("`--{}` requires `--model mf:FACTORS`", self.flag))
                 .with_hint("it applies only to ratings, so remove it or pass `--model mf:20`")),
-            _ if scope.is_recommender && !self.supports_ratings => Err(not_for_ratings(self.flag)),
-            Hashed if scope.is_hashed == Some(false) => Err(Failure::usage(format!("`--{}` requires `--model logistic`, `linear` or `fm:FACTORS`", self.flag))
+            _ if scope.family == Some(Family::Ratings) && !self.supports_ratings => Err(not_for_ratings(self.flag)),
+            Hashed if scope.family.is_some_and(|family| family != Family::Hashed) => Err(Failure::usage(format!("`--{}` requires `--model logistic`, `linear` or `fm:FACTORS`", self.flag))
                 .with_hint("choose one of them, or remove the flag; dense models take `--categories COLUMN=VALUE,...`")),
-            _ if scope.is_hashed == Some(true) && !self.supports_hashed => Err(Failure::usage(format!("`--{}` cannot be used with logistic, linear or fm", self.flag))
+            _ if scope.family == Some(Family::Hashed) && !self.supports_hashed => Err(Failure::usage(format!("`--{}` cannot be used with logistic, linear or fm", self.flag))
                 .with_hint(if self.flag == "categories" { "use `--categorical COLUMN`" } else { "remove the flag, which only dense models support" })),
             Custom if !scope.has_custom_model => Err(local_steps_need_a_script()),
             _ => Ok(()),
@@ -380,7 +371,7 @@ pub(super) fn check(config: &RunConfig) -> Outcome<()> {
 
 /// Checks the typed flags again, once the data has decided the model.
 pub(super) fn check_with_model(config: &RunConfig, plan: &Plan) -> Outcome<()> {
-    let scope = Scope { is_hashed: Some(plan.hashed().is_some()), ..Scope::of(config) };
+    let scope = Scope { family: Some(Family::of_plan(plan)), ..Scope::of(config) };
     typed(config).try_for_each(|rule| rule.check_workload(scope))
 }
 
@@ -425,18 +416,8 @@ fn same_label_column(config: &RunConfig, plan: &Plan) -> bool {
 }
 
 fn same_optimizer(config: &RunConfig, plan: &Plan) -> bool {
-    if plan.hashed().is_some() {
-        return config
-            .hashed_optimizer(plan.mode.local().is_some())
-            .is_ok_and(|optimizer| optimizer == plan.optimizer);
-    }
-    if plan.ratings().is_some() {
-        // The default depends on the data, so the run's own weight decay stands for it.
-        let decay = { plan.optimizer }.weight_decay_mut().copied().unwrap_or_default();
-        return config.recommender_optimizer(decay).is_ok_and(|optimizer| optimizer == plan.optimizer);
-    }
     plan.mode.local().is_some() && is_left_to_script(config, "optimizer")
-        || config.optimizer().is_ok_and(|optimizer| optimizer == plan.optimizer)
+        || config.optimizer_for(plan).is_ok_and(|optimizer| optimizer == plan.optimizer)
 }
 
 fn same_scaling(config: &RunConfig, plan: &Plan) -> bool {
@@ -454,6 +435,9 @@ fn same_model(config: &RunConfig, plan: &Plan) -> bool {
             Some(name) => {
                 *name == plan.model.name
                     || name == HashedModel::LOGISTIC && plan.model.name == HashedModel::LINEAR
+                    || name == HashedModel::LINEAR
+                        && plan.model.name == HashedModel::LOGISTIC
+                        && config.task() == Some(Task::Classification)
             }
             None => model_choice::is_default(&plan.model.name),
         },

@@ -13,6 +13,7 @@ use super::recommender;
 use super::run_config::RunConfig;
 use crate::args::{DecimalFlag, LearningRate, MembershipFlag, MissingFlag, OrInf};
 use crate::error::{Failure, OrExit, Outcome};
+use crate::evaluation::family::Family;
 
 /// The default batch size of a worker.
 pub(super) const BATCH_SIZE: u32 = 64;
@@ -27,7 +28,7 @@ const PARAMETERS_PER_SERVER: u64 = 1 << 15;
 impl RunConfig {
     /// The batch size of a worker in modes that push gradients; `None` for `inf`.
     pub(super) fn batch_size(&self) -> Option<u32> {
-        self.batch_size_for(self.recommender().is_some())
+        self.batch_size_for(self.family() == Some(Family::Ratings))
     }
 
     /// As [`Self::batch_size`], for a run whose kind of model is known from its plan.
@@ -86,7 +87,7 @@ impl RunConfig {
                 DecimalFlag::Point => DecimalSeparator::Point,
                 DecimalFlag::Comma => DecimalSeparator::Comma,
             }),
-            missing: (flags.missing == MissingFlag::Mean).then(Vec::new),
+            missing: (flags.missing == Some(MissingFlag::Mean)).then(Vec::new),
             ..Schema::default()
         }
     }
@@ -101,10 +102,11 @@ impl RunConfig {
         let is_useful = |servers: u32, layout: &Layout| {
             !is_whole || servers <= SERVERS || layout.total() >= u64::from(servers) * PARAMETERS_PER_SERVER
         };
+        let has_tables = self.family().is_some_and(|family| family != Family::Dense)
+            && !self.settings.mode.name.is_federated();
         let can_split = |servers: &u32| {
             let shards = servers.saturating_mul(cluster.shards_per_server.unwrap_or(1));
-            self.recommender().is_some()
-                || self.hashed_model().is_some() && !self.settings.mode.name.is_federated()
+            has_tables
                 || layout
                     .as_ref()
                     .is_ok_and(|layout| is_useful(*servers, layout) && Placement::new(layout, shards).is_ok())

@@ -13,6 +13,7 @@ use super::run_config::{RunConfig, Workload};
 use super::settings::default_shards_per_server;
 use crate::args::{Given, ModeName, SERVE_CHANGEABLE, SERVE_FIXED, SERVE_ROOT_ONLY, ServeFlags, is_listed};
 use crate::error::{Failure, OrExit, Outcome};
+use crate::evaluation::family::Family;
 use crate::ui::remark;
 
 /// Checks that every flag applies to a study, or to a combiner.
@@ -80,17 +81,13 @@ pub(crate) fn new_plan(
         Some(_) => config.workload = Workload::Script { command: Vec::new() },
         None => config.init_from.clone_from(&flags.init_from),
     }
-    if config.recommender().is_some()
-        || config.stored_plan.as_ref().is_some_and(|plan| plan.ratings().is_some())
-    {
+    if config.family() == Some(Family::Ratings) {
         return Err(Failure::usage(
             "a study cannot train `--model mf`, because federated modes do not support embedding tables",
         )
         .with_hint("use `windlass train` or `windlass join`"));
     }
-    if config.hashed_model().is_some()
-        || config.stored_plan.as_ref().is_some_and(|plan| plan.hashed().is_some())
-    {
+    if config.family() == Some(Family::Hashed) {
         return Err(Failure::usage(
             "a study cannot train logistic, linear or fm, because they need an index of all data",
         )

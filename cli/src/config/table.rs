@@ -1,5 +1,6 @@
 //! Finds the label and the columns that the flags select in a new run's text files, and reports their problems.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
@@ -34,6 +35,7 @@ impl Table {
         let Some(files) = TextFiles::find(path, test.as_deref()).or_exit(Exit::Input)? else {
             return Ok(None);
         };
+        note_other_files(&files, plan.data.schema.test_path.as_ref());
         let (file, label) = (&files.train[0], &mut plan.data.label_column);
         if may_choose_label && let Some(name) = data::other_label_column(file) {
             *label = name.into();
@@ -94,22 +96,22 @@ impl Table {
         }
     }
 
-    /// Infers the types of the columns from the largest file, because parts may be almost empty.
+    /// Infers the types of the columns. A sample begins with the largest file, because parts may be almost empty.
     ///
     /// # Errors
     /// If a row is malformed, or a flag names a column that is missing.
     pub(super) fn infer(&self, plan: &Plan, extent: Extent) -> Outcome<Inference> {
-        let largest =
-            self.files.train.iter().rev().max_by_key(|file| file.metadata().map_or(0, |found| found.len()));
-        data::infer_table(plan, largest.expect("there is a training file"), extent).or_else(
-            |error| match self.check() {
-                Ok(()) => Err(error).or_exit(Exit::Input),
-                Err(mut failure) => {
-                    failure.details.insert(0, error.to_string());
-                    Err(failure)
-                }
-            },
-        )
+        let mut files = self.files.train.clone();
+        if extent == Extent::Sample {
+            files.sort_by_cached_key(|file| Reverse(file.metadata().map_or(0, |found| found.len())));
+        }
+        data::infer_parts(plan, &files, extent).or_else(|error| match self.check() {
+            Ok(()) => Err(error).or_exit(Exit::Input),
+            Err(mut failure) => {
+                failure.details.insert(0, error.to_string());
+                Err(failure)
+            }
+        })
     }
 
     /// Records a problem, with the flag that avoids it.
@@ -152,6 +154,17 @@ impl Table {
         Err(Failure::new(Exit::Input, message)
             .with_details(problems)
             .with_hint(format!("correct the data, or add `{flags}`{}", alternative.unwrap_or_default())))
+    }
+}
+
+/// Points out the files of a directory that are not trained on. `test_path` is that of `--test-data`.
+pub(super) fn note_other_files(files: &TextFiles, test_path: Option<&String>) {
+    let paths = |files: &[PathBuf]| list(&Vec::from_iter(files.iter().map(|file| shell::path(file))));
+    if test_path.is_none() && files.test.first().is_some_and(|file| !file.ends_with("test.csv")) {
+        remark_once(&format!("note: the test set is {}", paths(&files.test)));
+    }
+    if !files.ignored.is_empty() {
+        remark_once(&format!("note: ignoring: {}", paths(&files.ignored)));
     }
 }
 

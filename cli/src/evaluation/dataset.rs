@@ -6,14 +6,15 @@ use windlass_common::exit::Exit;
 use windlass_common::plan::{Partition, Plan};
 use windlass_worker::data::partition::ClassTable;
 use windlass_worker::data::{self, Data, built_in, check_input_shape};
-use windlass_worker::models::{HashedModel, MatrixFactorization, by_name};
+use windlass_worker::models::by_name;
 
+use super::family::Family;
 use super::scorer::{ClientSplit, Scorer};
 use crate::error::{Failure, OrExit, Outcome};
 
 /// Whether this program can compute the model.
 pub(crate) fn is_built_in(model: &str) -> bool {
-    MatrixFactorization::is_named(model) || HashedModel::is_named(model) || by_name(model).is_ok()
+    Family::of_model(model) != Family::Dense || by_name(model).is_ok()
 }
 
 /// The hash with which a plan identifies its data.
@@ -31,7 +32,8 @@ pub(crate) fn split(plan: &Plan, data: &Data) -> Outcome<Option<ClientSplit>> {
     }
     let (partitioned, held_out) = data::partition_for_plan(plan, data).or_exit(Exit::Usage)?;
     let table = ClassTable::new(&partitioned, data.train.labels(), data.train.classes());
-    Ok(Some(ClientSplit { table, held_out, clients: partitioned.clients }))
+    let names = data.train.groups().map(|groups| groups.names.clone()).unwrap_or_default();
+    Ok(Some(ClientSplit { names, table, held_out, clients: partitioned.clients }))
 }
 
 /// Loads the plan's data, or a copy of it at `path`.
@@ -47,33 +49,12 @@ pub(crate) fn of_plan(plan: &Plan, path: Option<&Path>) -> Outcome<Scorer> {
             format!("the data in {source} is not the run's: its fingerprint is {found}, not {expected}");
         return Err(Failure::new(Exit::Input, message).with_hint("pass the original data with `--data`"));
     }
-    scorer(plan, data, true)
+    let split = split(plan, &data)?;
+    scorer(plan, data, split)
 }
 
-/// Like [`of_plan`], but accepts any data that fits the model, and never evaluates on a validation set. Also returns whether it is the plan's own data.
-///
-/// # Errors
-/// If the data does not fit, or the plan's model differs from the built-in one of that name.
-pub(crate) fn of_plan_on_any(plan: &Plan, path: Option<&Path>) -> Outcome<(Scorer, bool)> {
-    if let Some(path) = path.filter(|_| !plan.data.schema.classes.is_empty())
-        && (path.is_file() || data::load_for_plan(plan, path).is_err())
-    {
-        let test = data::load_test_examples(plan, path).or_exit(Exit::Input)?;
-        let data =
-            Data { train: test.clone(), test, source: path.to_owned(), names: data::DataNames::default() };
-        return Ok((scorer(plan, data, false)?, false));
-    }
-    let data = load(plan, path)?;
-    let is_original = fingerprint(&data) == plan.data.fingerprint;
-    if plan.data.validation > 0 {
-        let mut whole = plan.clone();
-        whole.data.validation = 0;
-        return Ok((scorer(plan, load(&whole, path)?, false)?, is_original));
-    }
-    Ok((scorer(plan, data, is_original)?, is_original))
-}
-
-fn scorer(plan: &Plan, data: Data, is_original: bool) -> Outcome<Scorer> {
+/// Checks that the data fits the plan's model.
+pub(super) fn scorer(plan: &Plan, data: Data, split: Option<ClientSplit>) -> Outcome<Scorer> {
     let name = &plan.model.name;
     let model = by_name(name).or_exit(Exit::Input)?;
     if model.variables() != plan.model.variables {
@@ -82,12 +63,22 @@ fn scorer(plan: &Plan, data: Data, is_original: bool) -> Outcome<Scorer> {
         return Err(Failure::new(Exit::Input, message));
     }
     check_input_shape(name, model.input(), &data).or_exit(Exit::Input)?;
-    let split = if is_original { split(plan, &data)? } else { None };
     Ok(Scorer::new(name.clone(), data, split))
 }
 
 fn load(plan: &Plan, path: Option<&Path>) -> Outcome<Data> {
     data::load_for_plan(plan, locate(plan, path)?).or_exit(Exit::Input)
+}
+
+/// The path of the run's `--test-data`.
+pub(crate) fn test_path(plan: &Plan) -> Option<&Path> {
+    plan.ratings().map_or(&plan.data.schema.test_path, |ratings| &ratings.test_path).as_deref().map(Path::new)
+}
+
+/// As [`test_path`], to change it.
+pub(crate) fn test_path_mut(plan: &mut Plan) -> Option<&mut String> {
+    let schema = &mut plan.data.schema;
+    schema.ratings.as_mut().map_or(&mut schema.test_path, |ratings| &mut ratings.test_path).as_mut()
 }
 
 /// The `path` of `--data`, or else that of the plan.
@@ -126,7 +117,6 @@ mod tests {
         let (mut plan, path) = (plan_of_model("mlp:2-2", 1, 1), Some(directory.path()));
         let error = |plan: &Plan| of_plan(plan, path).unwrap_err().message();
         assert!(error(&plan).contains("is not the run's"));
-        assert!(!of_plan_on_any(&plan, path).unwrap().1);
         plan.data.fingerprint = fingerprint(&load(&plan, path).unwrap());
         of_plan(&plan, path).unwrap();
         plan.model = plan_of_model("mlp:3-2", 1, 1).model;

@@ -15,7 +15,8 @@ use windlass_ps::evaluates_rows_on_demand;
 use windlass_worker::client::ClientError;
 use windlass_worker::observer::{SnapshotReader, SnapshotResult};
 
-use super::scorer::{Scorer, all_cores};
+use super::family::RunData;
+use super::scorer::Scorer;
 use crate::error::{Failure, OrExit, Outcome};
 
 /// The memory for snapshots that wait for their evaluation, and a limit on their number.
@@ -75,11 +76,15 @@ impl EvalBackend for Scorer {
 }
 
 /// Evaluates a built-in model on all cores.
-pub(crate) struct OnAllCores(pub(crate) Arc<Scorer>);
+pub(crate) struct OnAllCores(pub(crate) Arc<dyn RunData>);
 
 impl EvalBackend for OnAllCores {
     fn evaluate(&self, parameters: &Arc<Vec<f32>>) -> Result<Metrics, String> {
-        self.0.metrics(parameters, all_cores()).map_err(|error| error.to_string())
+        self.0.evaluate_on_all_cores(parameters)
+    }
+
+    fn rows(&self) -> Vec<(TableId, &[u64])> {
+        self.0.rows()
     }
 }
 

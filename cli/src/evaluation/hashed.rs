@@ -1,27 +1,27 @@
-//! Evaluates the built-in models with hashed features.
+//! Evaluates a run of a model with hashed features on a sample of its test examples.
 
 use std::fmt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
-use windlass_checkpoint::{TrainedRows, tables_path};
+use windlass_common::embedding::{Conversion, Factors};
 use windlass_common::exit::Exit;
 use windlass_common::ids::TableId;
-use windlass_common::optimizer::Optimizer;
-use windlass_common::plan::Plan;
+use windlass_common::plan::{Partition, Plan};
 use windlass_common::records::Metrics;
 use windlass_report::format::with_commas;
 use windlass_worker::data::TextFiles;
-use windlass_worker::data::hashed::{ExampleSource, Split, TrainingFiles};
+use windlass_worker::data::hashed::{ClientRows, ExampleSource, Split, TrainingFiles};
 use windlass_worker::hashed::Totals;
 use windlass_worker::models::{BatchParameters, HashedModel, SparseBatch};
 
 use super::dataset;
 use super::evaluator::EvalBackend;
+use super::family::{Labels, RunData, as_warnings};
+use super::hashed_model::{TrainedHashed, test_source};
 use super::memo::Memo;
-use super::sparse::SparseScorer;
+use super::scorer::ClientSplit;
 use crate::error::{OrExit, Outcome};
-use crate::run_dir::model_file;
 
 /// The most examples that the launcher holds in memory, to evaluate the snapshots of a run.
 pub(crate) const SAMPLE_ROWS_MAX: usize = 100_000;
@@ -29,109 +29,37 @@ pub(crate) const SAMPLE_ROWS_MAX: usize = 100_000;
 const FEATURE_BYTES: u64 = 12;
 const STREAM_BYTES: u64 = 32 << 20;
 
-/// A saved model.
-pub(crate) struct TrainedHashed {
-    pub(crate) model: HashedModel,
-    dense: Vec<f32>,
-    /// `None` if the rows are among the dense parameters.
-    table: Option<TrainedRows>,
-    /// The feature columns that the first batch is checked on, and the warnings about them.
-    columns: Vec<String>,
-    warnings: OnceLock<Vec<String>>,
-}
-
-impl TrainedHashed {
-    /// Loads a model file and the table next to it.
-    ///
-    /// # Errors
-    /// If a file is unreadable, or does not match the plan.
-    pub(crate) fn load(file: &Path, plan: &Plan) -> Outcome<Self> {
-        let (model, path) = (HashedModel::of_plan(plan).or_exit(Exit::Input)?, tables_path(file));
-        let table = plan.model.tables.first().map(|spec| TrainedRows::read(&path, spec)).transpose();
-        let table = table
-            .or_fail(Exit::Input, format!("could not load the embedding table from {}", path.display()))?;
-        // With an L1 penalty, known values may have no weight either.
-        let is_sparse = matches!(plan.optimizer, Optimizer::Ftrl(ftrl) if ftrl.l1 > 0.0);
-        let columns = if is_sparse { Vec::new() } else { plan.data.schema.features.clone() };
-        Ok(Self { model, dense: model_file::load(file, plan)?, table, columns, warnings: OnceLock::new() })
-    }
-
-    /// The [scores](HashedModel::scores) of a batch that has just been read.
-    pub(crate) fn scores(&self, batch: &mut SparseBatch) -> Vec<f32> {
-        let ids = &self.model.index(batch);
-        self.indexed_scores(batch, ids)
-    }
-
-    /// Warnings about the columns in which the first batch had only unknown values.
-    pub(crate) fn warnings(&self) -> &[String] {
-        self.warnings.get().map_or(&[], Vec::as_slice)
-    }
-
-    fn indexed_scores(&self, batch: &SparseBatch, ids: &[u64]) -> Vec<f32> {
-        let rows = &self.rows(ids);
-        let is_unknown = |&(column, _): &(usize, &String)| {
-            let mut features = (0..batch.len()).filter_map(|example| batch.features(example).nth(column));
-            features.all(|(row, value)| value != 0.0 && rows[row * self.model.dim()] == 0.0)
-        };
-        let warning = |(_, name)| {
-            format!(
-                "warning: the first rows have only values of column {name:?} that the model has not trained \
-                 on [unknown-category]"
-            )
-        };
-        self.warnings
-            .get_or_init(|| self.columns.iter().enumerate().filter(is_unknown).map(warning).collect());
-        self.model.scores(BatchParameters { bias: &self.dense, ids, rows }, batch)
-    }
-
-    /// Evaluates the model on all examples of a source.
-    ///
-    /// # Errors
-    /// If they cannot be read.
-    pub(crate) fn evaluate(&self, plan: &Plan, source: &ExampleSource) -> Outcome<Totals> {
-        let mut totals = Totals::new(plan);
-        let read =
-            source.read(plan, &mut |batch, _| totals.add(&self.model, self.scores(batch), batch.labels()));
-        read.map(|()| totals).or_exit(Exit::Input)
-    }
-
-    fn rows(&self, ids: &[u64]) -> Vec<f32> {
-        self.table.as_ref().map_or_else(|| self.model.dense_rows(&self.dense, ids), |table| table.gather(ids))
-    }
-}
-
-/// The test set of a run whose data is at `path`.
-///
-/// # Errors
-/// If the test files are missing.
-pub(crate) fn test_source(plan: &Plan, path: &Path) -> Outcome<ExampleSource> {
-    if plan.hashed().is_some_and(|hashed| hashed.test_rows > 0) {
-        return Ok(ExampleSource::HeldOut(path.to_owned(), Split::Test));
-    }
-    let test = plan.data.schema.test_path.as_ref().map_or(path.to_owned(), PathBuf::from);
-    TextFiles::of_test(&test).map(ExampleSource::Labeled).or_exit(Exit::Input)
-}
-
 /// Examples in memory, with the ids of their rows.
 struct Sample {
     batch: SparseBatch,
     ids: Vec<u64>,
     /// The number of examples in the whole source.
     count: u64,
+    warnings: Vec<String>,
 }
 
 /// The examples that a run is evaluated on.
 pub(crate) struct HashedScorer {
     model: HashedModel,
     has_table: bool,
+    /// Present if the rows of a snapshot's table have to be converted like those of a saved model.
+    factors: Option<Factors>,
+    split: Option<ClientSplit>,
+    /// The memory of a worker's examples.
+    train_bytes: u64,
     source: ExampleSource,
     sample: Arc<Sample>,
     /// The results on no examples.
     empty: Totals,
     notes: Vec<String>,
     /// The results of evaluating the first model file.
-    final_warnings: OnceLock<Vec<String>>,
-    final_class_counts: OnceLock<[Vec<u64>; 2]>,
+    last: OnceLock<FinalResults>,
+}
+
+struct FinalResults {
+    warnings: Vec<String>,
+    labels: Labels,
+    predictions: Vec<u64>,
 }
 
 impl fmt::Debug for HashedScorer {
@@ -153,20 +81,25 @@ impl HashedScorer {
             _ => ExampleSource::HeldOut(path.to_owned(), Split::Validation),
         };
         let sample = SAMPLES.get(format!("{:?}", (&source, &plan.data)), || {
-            let (mut batch, count) = source.sample(plan, SAMPLE_ROWS_MAX).or_exit(Exit::Input)?;
-            Ok(Sample { ids: model.index(&mut batch), batch, count })
+            let (mut batch, count, warnings) =
+                source.sample_with_warnings(plan, SAMPLE_ROWS_MAX).or_exit(Exit::Input)?;
+            Ok(Sample { ids: model.index(&mut batch), batch, count, warnings })
         })?;
         let [sampled, count] = [sample.batch.len() as u64, sample.count].map(with_commas);
         let note = (sampled != count).then(|| format!("note: the final model is evaluated on all {count} examples, and earlier ones on {sampled} of them"));
+        let split = split(plan, path)?;
+        let example_bytes = FEATURE_BYTES * (1 + sample.batch.feature_count() / sample.batch.len()) as u64;
         Ok(Self {
-            notes: Vec::from_iter(note),
-            final_warnings: OnceLock::new(),
+            notes: note.into_iter().chain(as_warnings(&sample.warnings)).collect(),
             model,
             has_table: plan.has_tables(),
+            factors: plan.model.tables.first().and_then(|table| table.factors),
+            train_bytes: split.as_ref().map_or(STREAM_BYTES, |split| split.examples() * example_bytes),
+            split,
             source,
             sample,
             empty: Totals::new(plan),
-            final_class_counts: OnceLock::new(),
+            last: OnceLock::new(),
         })
     }
 
@@ -195,6 +128,13 @@ impl HashedScorer {
         self.sample.ids.len()
     }
 
+    /// The number of examples in memory, and of the rows that only one of them uses.
+    pub(crate) fn examples_and_singletons(&self) -> (usize, usize) {
+        let (batch, mut uses) = (&self.sample.batch, vec![0_u32; self.used_rows()]);
+        (0..batch.len()).flat_map(|example| batch.features(example)).for_each(|(row, _)| uses[row] += 1);
+        (batch.len(), uses.into_iter().filter(|&count| count == 1).count())
+    }
+
     fn totals(&self, scores: Vec<f32>) -> Totals {
         let mut totals = self.empty.clone();
         totals.add(&self.model, scores, self.sample.batch.labels());
@@ -205,8 +145,17 @@ impl HashedScorer {
 impl EvalBackend for HashedScorer {
     fn evaluate(&self, parameters: &Arc<Vec<f32>>) -> Result<Metrics, String> {
         let Sample { batch, ids, .. } = &*self.sample;
-        let dense_rows = (!self.has_table).then(|| self.model.dense_rows(parameters, ids));
-        let rows = dense_rows.as_deref().unwrap_or(&parameters[self.model.outputs()..]);
+        let rows = &match self.has_table {
+            true => {
+                let mut rows = parameters[self.model.outputs()..].to_vec();
+                if let Some(factors) = self.factors {
+                    let each = ids.iter().zip(rows.chunks_exact_mut(self.model.dim()));
+                    each.for_each(|(&id, row)| factors.convert_row(Conversion::Save, id, row));
+                }
+                rows
+            }
+            false => self.model.dense_rows(parameters, ids),
+        };
         Ok(self
             .totals(self.model.scores(BatchParameters { bias: parameters, ids, rows }, batch))
             .into_metrics())
@@ -217,31 +166,72 @@ impl EvalBackend for HashedScorer {
     }
 }
 
-impl SparseScorer for HashedScorer {
-    fn evaluate_file(&self, file: &Path, plan: &Plan) -> Outcome<Metrics> {
+impl RunData for HashedScorer {
+    fn evaluate_file(&self, file: &Path, plan: &Plan, _known: Option<Metrics>) -> Outcome<Metrics> {
         let trained = TrainedHashed::load(file, plan)?;
         let totals = if self.sample.batch.len() as u64 == self.sample.count {
             self.totals(trained.indexed_scores(&self.sample.batch, &self.sample.ids))
         } else {
-            trained.evaluate(plan, &self.source)?
+            trained.totals(plan, &self.source)?.0
         };
-        self.final_warnings.get_or_init(|| trained.warnings().to_vec());
-        if !plan.is_regression() {
-            let labels = totals.by_class.iter().map(|class| class.examples).collect();
-            self.final_class_counts.get_or_init(|| [labels, totals.predictions.clone()]);
-        }
+        self.last.get_or_init(|| FinalResults {
+            warnings: trained.warnings().to_vec(),
+            labels: labels_of(&totals),
+            predictions: totals.predictions.clone(),
+        });
         Ok(totals.into_metrics())
     }
 
+    fn labels(&self) -> Labels {
+        let of_sample = || labels_of(&self.totals(vec![0.0; self.sample.batch.len() * self.model.outputs()]));
+        self.last.get().map_or_else(of_sample, |last| last.labels.clone())
+    }
+
+    fn prediction_counts(&self, _file: &Path, _plan: &Plan) -> Option<Vec<u64>> {
+        self.last.get().map(|last| last.predictions.clone())
+    }
+
+    fn split(&self) -> Option<&ClientSplit> {
+        self.split.as_ref()
+    }
+
     fn bytes(&self) -> (u64, u64) {
-        (STREAM_BYTES, FEATURE_BYTES * self.sample.batch.feature_count() as u64)
+        (self.train_bytes, FEATURE_BYTES * self.sample.batch.feature_count() as u64)
     }
 
     fn remarks(&self) -> Vec<String> {
-        self.notes.iter().chain(self.final_warnings.get().into_iter().flatten()).cloned().collect()
+        self.notes
+            .iter()
+            .chain(self.last.get().into_iter().flat_map(|last| &last.warnings))
+            .cloned()
+            .collect()
     }
+}
 
-    fn final_class_counts(&self) -> Option<[Vec<u64>; 2]> {
-        self.final_class_counts.get().cloned()
+fn labels_of(totals: &Totals) -> Labels {
+    match totals.squared_error_of_mean() {
+        Some(squared_error) => Labels::Numbers { squared_error },
+        None => Labels::Classes(totals.by_class.iter().map(|class| class.examples).collect()),
     }
+}
+
+/// Reads what decides the client of each training example.
+///
+/// # Errors
+/// If the files are not those of the plan, or a row names no client.
+pub(crate) fn client_rows(plan: &Plan, path: &Path) -> Outcome<Arc<ClientRows>> {
+    static ROWS: Memo<ClientRows> = Memo::new();
+    let key = format!("{:?}", (path, plan.clients.partition.group_column(), &plan.data));
+    ROWS.get(key, || ClientRows::read(plan, path, None).or_exit(Exit::Input))
+}
+
+/// Partitions the examples among the plan's clients; `None` if they are iid, and so follow from the rows' numbers.
+fn split(plan: &Plan, path: &Path) -> Outcome<Option<ClientSplit>> {
+    if plan.clients.partition == Partition::Iid {
+        return Ok(None);
+    }
+    let rows = client_rows(plan, path)?;
+    let (partitions, table) = rows.partition(plan).or_exit(Exit::Usage)?;
+    let names = rows.groups().map(|groups| groups.names.clone()).unwrap_or_default();
+    Ok(Some(ClientSplit { names, table, clients: partitions.clients, held_out: Vec::new() }))
 }

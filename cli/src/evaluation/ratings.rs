@@ -6,7 +6,6 @@ use std::sync::Arc;
 use windlass_checkpoint::TrainedRows;
 use windlass_common::exit::Exit;
 use windlass_common::ids::TableId;
-use windlass_common::metric::RMSE;
 use windlass_common::plan::{Plan, RatingScale, RatingSchema};
 use windlass_common::records::Metrics;
 use windlass_worker::data::ratings::{RatingData, Ratings};
@@ -14,8 +13,8 @@ use windlass_worker::models::MatrixFactorization as Mf;
 
 use super::dataset;
 use super::evaluator::EvalBackend;
+use super::family::{Labels, RunData, as_warnings};
 use super::recommender::Recommender;
-use super::sparse::SparseScorer;
 use crate::error::{OrExit, Outcome};
 
 /// The ratings that a run is evaluated on.
@@ -27,6 +26,7 @@ pub(crate) struct RatingScorer {
     scale: RatingScale,
     dim: usize,
     train_bytes: u64,
+    warnings: Vec<String>,
 }
 
 impl RatingScorer {
@@ -35,13 +35,17 @@ impl RatingScorer {
     /// # Errors
     /// If the test file or the plan's model is invalid.
     pub(crate) fn new(plan: &Plan, schema: &RatingSchema, data: RatingData) -> Outcome<Self> {
-        let ratings = data.validation.map_or_else(|| data.test.load(), Ok).or_exit(Exit::Input)?;
+        let (ratings, skipped) = match data.validation {
+            Some(ratings) => (ratings, Vec::new()),
+            None => data.test.load_with_warnings().or_exit(Exit::Input)?,
+        };
+        let warnings = as_warnings(data.warnings.iter().chain(&skipped));
         let mut keys = ratings.distinct_keys();
         for (keys, trained) in keys.iter_mut().zip(data.train.distinct_keys()) {
             keys.retain(|key| trained.binary_search(key).is_ok());
         }
         let dim = Mf::of_plan(plan).or_exit(Exit::Input)?.dim();
-        Ok(Self { ratings, keys, scale: schema.scale, dim, train_bytes: data.train.bytes() })
+        Ok(Self { ratings, keys, scale: schema.scale, dim, train_bytes: data.train.bytes(), warnings })
     }
 
     /// Loads the plan's ratings, or a copy of them at `path`.
@@ -52,16 +56,20 @@ impl RatingScorer {
         let data = RatingData::load(plan, schema, dataset::locate(plan, path)?).or_exit(Exit::Input)?;
         Self::new(plan, schema, data)
     }
-
-    fn metrics(&self, model: &Recommender) -> Metrics {
-        let loss = model.squared_error(&self.ratings);
-        Metrics { accuracy: None, loss: Some(loss), metrics: [(RMSE.to_owned(), loss.sqrt())].into() }
-    }
 }
 
-impl SparseScorer for RatingScorer {
-    fn evaluate_file(&self, file: &Path, plan: &Plan) -> Outcome<Metrics> {
-        Ok(self.metrics(&Recommender::load(file, plan, self.scale)?))
+impl RunData for RatingScorer {
+    fn evaluate_file(&self, file: &Path, plan: &Plan, _known: Option<Metrics>) -> Outcome<Metrics> {
+        Ok(Recommender::load(file, plan, self.scale)?.metrics(&self.ratings))
+    }
+
+    fn labels(&self) -> Labels {
+        let RatingScale { mean, deviation, .. } = self.ratings.scale();
+        Labels::Numbers { squared_error: deviation.powi(2) + (mean - self.scale.mean).powi(2) }
+    }
+
+    fn remarks(&self) -> Vec<String> {
+        self.warnings.clone()
     }
 
     fn bytes(&self) -> (u64, u64) {
@@ -73,12 +81,13 @@ impl EvalBackend for RatingScorer {
     fn evaluate(&self, parameters: &Arc<Vec<f32>>) -> Result<Metrics, String> {
         let [user_keys, item_keys] = &self.keys;
         let (users, items) = parameters[1..].split_at(user_keys.len() * self.dim);
-        Ok(self.metrics(&Recommender {
+        let model = Recommender {
             scale: self.scale,
             bias: parameters[0],
-            users: TrainedRows::new(user_keys, users.to_vec(), self.dim),
-            items: TrainedRows::new(item_keys, items.to_vec(), self.dim),
-        }))
+            users: TrainedRows::new(user_keys.clone(), users.to_vec(), self.dim),
+            items: TrainedRows::new(item_keys.clone(), items.to_vec(), self.dim),
+        };
+        Ok(model.metrics(&self.ratings))
     }
 
     fn rows(&self) -> Vec<(TableId, &[u64])> {

@@ -1,13 +1,21 @@
 //! Evaluates a built-in model on its data, with the same result for any number of threads.
 
+use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::{fmt, thread};
 
+use windlass_common::exit::Exit;
 use windlass_common::metric::{AUC, auc};
+use windlass_common::plan::Plan;
 use windlass_common::records::Metrics;
 use windlass_worker::data::partition::ClassTable;
 use windlass_worker::data::{BatchBuffer, Data, Dataset};
 use windlass_worker::models::{Batch, EvalMetrics, Model, ModelError, by_name};
+
+use super::family::{Labels, RunData, as_warnings};
+use crate::error::{OrExit, Outcome};
+use crate::run_dir::model_file;
 
 /// Examples per forward pass. Their scores are summed in order, whichever thread computed them.
 const CHUNK: usize = 250;
@@ -15,6 +23,8 @@ const CHUNK: usize = 250;
 /// How the training set is partitioned among the clients.
 #[derive(Debug)]
 pub(crate) struct ClientSplit {
+    /// Each client's value in the column that partitions the data; empty if no column does.
+    pub(crate) names: Vec<String>,
     /// The number of examples per client and class.
     pub(crate) table: ClassTable,
     /// The examples that each client trains on.
@@ -54,16 +64,6 @@ impl Scorer {
         Self { model, test: data.test, train: data.train, split }
     }
 
-    /// How the training set is partitioned, if that is known here.
-    pub(crate) fn split(&self) -> Option<&ClientSplit> {
-        self.split.as_ref()
-    }
-
-    /// The number of examples of each client, if that is known here.
-    pub(crate) fn sizes(&self) -> Option<Vec<u32>> {
-        self.split.as_ref().map(ClientSplit::sizes)
-    }
-
     /// The training data.
     pub(crate) fn train(&self) -> &Dataset {
         &self.train
@@ -101,15 +101,22 @@ impl Scorer {
     ///
     /// # Errors
     /// If the model cannot be built.
-    pub(crate) fn score_classes(&self, parameters: &[f32]) -> Result<Vec<EvalMetrics>, ModelError> {
-        let mut model = by_name(&self.model)?;
-        let (mut gathered, mut scores) =
-            (BatchBuffer::default(), vec![EvalMetrics::default(); self.test.classes()]);
-        for (example, &class) in (0..).zip(self.test.labels()) {
-            self.test.gather(&[example], &mut gathered);
-            scores[class as usize] += model.score(parameters, gathered.batch());
-        }
-        Ok(scores)
+    pub(crate) fn score_classes(
+        &self,
+        parameters: &[f32],
+        threads: usize,
+    ) -> Result<Vec<EvalMetrics>, ModelError> {
+        let mut members = vec![Vec::new(); self.test.classes()];
+        (0..).zip(self.test.labels()).for_each(|(example, &class)| members[class as usize].push(example));
+        let state = || by_name(&self.model).map(|model| (model, BatchBuffer::default()));
+        in_parallel(threads, members.len(), state, |(model, gathered), class| {
+            let mut sum = EvalMetrics::default();
+            for examples in members[class].chunks(CHUNK) {
+                self.test.gather(examples, gathered);
+                sum += model.score(parameters, gathered.batch());
+            }
+            Ok(sum)
+        })
     }
 
     /// The score of these parameters on the whole test set.
@@ -142,23 +149,8 @@ impl Scorer {
     }
 
     /// The number of test examples of each class.
-    pub(crate) fn label_counts(&self) -> Vec<u64> {
+    fn label_counts(&self) -> Vec<u64> {
         self.count_classes(self.test.labels().iter().map(|&label| label as usize))
-    }
-
-    /// The number of test examples for which these parameters predict each class.
-    ///
-    /// # Errors
-    /// If the model cannot be built.
-    pub(crate) fn prediction_counts(
-        &self,
-        parameters: &[f32],
-        threads: usize,
-    ) -> Result<Vec<u64>, ModelError> {
-        let likeliest = |row: &[f32]| {
-            (1..row.len()).fold(0, |best, class| if row[class] > row[best] { class } else { best })
-        };
-        Ok(self.count_classes(self.map_probabilities(parameters, threads, likeliest)?.into_iter()))
     }
 
     /// The accuracy of always predicting the most common class of the test set.
@@ -203,6 +195,48 @@ impl Scorer {
             self.test.gather(indices, gathered);
             Ok(work(&mut **model, gathered.batch()))
         })
+    }
+}
+
+impl RunData for Scorer {
+    fn evaluate_file(&self, file: &Path, plan: &Plan, known: Option<Metrics>) -> Outcome<Metrics> {
+        known.map_or_else(
+            || self.metrics(&model_file::load(file, plan)?, all_cores()).or_exit(Exit::System),
+            Ok,
+        )
+    }
+
+    fn evaluate_on_all_cores(&self, parameters: &Arc<Vec<f32>>) -> Result<Metrics, String> {
+        self.metrics(parameters, all_cores()).map_err(|error| error.to_string())
+    }
+
+    fn labels(&self) -> Labels {
+        Labels::Classes(self.label_counts())
+    }
+
+    fn prediction_counts(&self, file: &Path, plan: &Plan) -> Option<Vec<u64>> {
+        let likeliest = |row: &[f32]| {
+            (1..row.len()).fold(0, |best, class| if row[class] > row[best] { class } else { best })
+        };
+        let classes =
+            self.map_probabilities(&model_file::load(file, plan).ok()?, all_cores(), likeliest).ok()?;
+        Some(self.count_classes(classes.into_iter()))
+    }
+
+    fn split(&self) -> Option<&ClientSplit> {
+        self.split.as_ref()
+    }
+
+    fn bytes(&self) -> (u64, u64) {
+        (self.train.bytes(), self.test.bytes())
+    }
+
+    fn remarks(&self) -> Vec<String> {
+        as_warnings(self.train.warnings().iter().chain(self.test.warnings()))
+    }
+
+    fn in_memory(&self) -> Option<&Scorer> {
+        Some(self)
     }
 }
 

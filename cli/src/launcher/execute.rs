@@ -48,11 +48,10 @@ impl PreparedRun {
         };
         let backend: Option<Arc<dyn EvalBackend>> = match &script {
             Some(script) => script.evaluator().map(|evaluator| Arc::new(evaluator) as _),
-            None if planned.sparse.is_some() => planned.sparse.clone().map(|scorer| scorer as _),
             None if options.evaluation == EvalTiming::Deferred => {
-                planned.scorer.clone().map(|scorer| Arc::new(OnAllCores(scorer)) as _)
+                planned.data.clone().map(|data| Arc::new(OnAllCores(data)) as _)
             }
-            None => planned.scorer.clone().map(|scorer| scorer as _),
+            None => planned.data.clone().map(|data| data as _),
         };
         let processes =
             Processes::new(&planned.plan, node_spec, &directory, programs, script, checkpoints, &options)?

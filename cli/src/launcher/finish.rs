@@ -16,8 +16,6 @@ use super::supervisor::RunOutcome;
 use super::{json_lines, limit};
 use crate::config::Planned;
 use crate::error::{Failure, OrExit, Outcome};
-use crate::evaluation::evaluator::LastEvaluation;
-use crate::evaluation::scorer::all_cores;
 use crate::run_dir::clients_file::{self, ClientsFile, LISTED_MAX};
 use crate::run_dir::metrics::MetricsWriter;
 use crate::run_dir::worker_validations::WorkerValidations;
@@ -28,14 +26,11 @@ use crate::ui::{remark, shell};
 
 /// Describes the clients of a federated run for the dashboard, which does not load the data.
 pub(super) fn write_clients_file(planned: &Planned, directory: &Path) {
-    let Some(scorer) = planned.scorer.as_ref().filter(|_| planned.plan.mode.local().is_some()) else {
-        return;
-    };
-    let Some(split) = scorer.split() else { return };
-    let names = scorer.train().groups().into_iter().flat_map(|groups| &groups.names);
+    let split = planned.data.as_ref().and_then(|data| data.split());
+    let Some(split) = split.filter(|_| planned.plan.mode.local().is_some()) else { return };
     let rows = split.table.rows().map(|row| row.iter().copied().map(u64::from).collect());
     let file = ClientsFile {
-        names: names.take(LISTED_MAX).cloned().collect(),
+        names: split.names.iter().take(LISTED_MAX).cloned().collect(),
         class_counts: rows.take(LISTED_MAX).collect(),
     };
     clients_file::write(directory, &file);
@@ -55,7 +50,8 @@ pub(super) fn record_success(
         export_latest_checkpoint(directory, plan)?;
     }
     // The parameters are needed only for their metrics.
-    let parameters = if planned.scorer.is_none() && outcome.last.is_none() {
+    let scorer = planned.data.as_ref().and_then(|data| data.in_memory());
+    let parameters = if scorer.is_none() && outcome.last.is_none() {
         Vec::new()
     } else {
         model_file::load(&directory.join(MODEL_FILE), plan)?
@@ -66,9 +62,12 @@ pub(super) fn record_success(
     add_launcher_fields(&mut summary, measured, options);
     let last = outcome.last.filter(|_| !script_result::is_other_model(directory));
     script_result::adopt(directory)?;
-    let metrics = match &planned.sparse {
-        Some(scorer) => Some(scorer.evaluate_file(&directory.join(MODEL_FILE), plan)?),
-        None => final_metrics(planned, &parameters, last)?,
+    // Bits are compared, because NaN is not equal to itself.
+    let bits = bytemuck::cast_slice::<f32, u32>;
+    let known = last.filter(|last| bits(&last.parameters) == bits(&parameters)).map(|last| last.metrics);
+    let metrics = match &planned.data {
+        Some(data) => Some(data.evaluate_file(&directory.join(MODEL_FILE), plan, known)?),
+        None => known,
     };
     if let Some(metrics) = metrics {
         let last_at_us = summary.launcher.evaluations.last().map_or(0, |last| last.at_us);
@@ -79,7 +78,7 @@ pub(super) fn record_success(
         };
         let launcher = &mut summary.launcher;
         set_test_metrics(launcher, plan, &result.metrics);
-        if let Some(scorer) = &planned.scorer {
+        if let Some(scorer) = scorer {
             let scores = scorer.score_clients(&parameters).or_exit(Exit::System)?;
             launcher.client_accuracy =
                 scores.iter().map(|score| score.as_ref().map(EvalMetrics::accuracy)).collect();
@@ -178,20 +177,6 @@ fn add_launcher_fields(summary: &mut Summary, measured: LauncherSummary, options
     let startup = first_step.and_then(|first_step| first_step.duration_since(options.started).ok());
     summary.launcher =
         LauncherSummary { launch_to_first_step_s: startup.map(|time| time.as_secs_f64()), ..measured };
-}
-
-fn final_metrics(
-    planned: &Planned,
-    parameters: &[f32],
-    last: Option<LastEvaluation>,
-) -> Outcome<Option<Metrics>> {
-    // Bits are compared, because NaN is not equal to itself.
-    let bits = bytemuck::cast_slice::<f32, u32>;
-    match (last, &planned.scorer) {
-        (Some(last), _) if bits(&last.parameters) == bits(parameters) => Ok(Some(last.metrics)),
-        (_, Some(scorer)) => Ok(Some(scorer.metrics(parameters, all_cores()).or_exit(Exit::System)?)),
-        (_, None) => Ok(None),
-    }
 }
 
 /// Makes the latest checkpoint the final model of a run that stopped at its target.

@@ -2,10 +2,11 @@
 
 use std::path::{Path, PathBuf};
 
-use windlass_checkpoint::{ByteSource, TablesReader, tables_path};
+use windlass_checkpoint::{ByteSource, TablePart, TablesReader, tables_path};
+use windlass_common::embedding::Factors;
 use windlass_common::exit::Exit;
 use windlass_common::ids::{Examples, Step};
-use windlass_common::plan::Plan;
+use windlass_common::plan::{Plan, Schema};
 use windlass_common::records::Summary;
 use windlass_ps::{InitialProgress, write_initial_checkpoint};
 
@@ -20,31 +21,33 @@ pub(super) const PREVIOUS_MODEL_FILE: &str = "model-before.safetensors";
 /// What the first checkpoint of a launch holds.
 #[derive(Debug)]
 pub(super) enum InitialState {
-    /// The parameters from a model file, and the file with its embedding tables.
-    Saved(Vec<f32>, Option<PathBuf>),
+    /// The parameters from a model file, the file with its embedding tables, and the factors that it has in place of offsets.
+    Saved(Vec<f32>, Option<PathBuf>, Option<Factors>),
     /// The parameters and the opaque state that a script has sent, and the file with its embedding tables.
     Declared(Spool, Option<PathBuf>),
 }
 
 impl InitialState {
-    /// Converts a saved model's parameters to the scaled features that the run trains on.
-    fn of_saved(mut parameters: Vec<f32>, file: &Path, plan: &Plan) -> Self {
-        plan.result_schema().begin(&plan.model.variables, &mut parameters);
-        Self::Saved(parameters, plan.has_tables().then(|| tables_path(file)))
+    /// Converts a saved model's parameters to those that the run trains. `origin` is the plan that has saved them.
+    fn of_saved(mut parameters: Vec<f32>, file: &Path, plan: &Plan, origin: Option<&Plan>) -> Self {
+        let hashed = origin.and_then(Plan::hashed).cloned();
+        let factors = hashed.as_ref().and_then(|hashed| hashed.factors);
+        Schema { hashed, ..plan.result_schema() }.begin(&plan.model.variables, &mut parameters);
+        Self::Saved(parameters, plan.has_tables().then(|| tables_path(file)), factors)
     }
 
     /// The parameters and the state.
     fn contents(&self) -> std::io::Result<[ByteSource<'_>; 2]> {
         match self {
-            Self::Saved(parameters, _) => Ok([ByteSource::from_floats(parameters), ByteSource::Memory(&[])]),
+            Self::Saved(parameters, ..) => Ok([ByteSource::from_floats(parameters), ByteSource::Memory(&[])]),
             Self::Declared(spool, _) => spool.contents(),
         }
     }
 }
 
-/// Loads a saved model.
-pub(super) fn load(file: &Path, plan: &Plan) -> Outcome<InitialState> {
-    Ok(InitialState::of_saved(model_file::load(file, plan)?, file, plan))
+/// Loads a saved model. `origin` is the plan of its run, if that is known.
+pub(super) fn load(file: &Path, plan: &Plan, origin: Option<&Plan>) -> Outcome<InitialState> {
+    Ok(InitialState::of_saved(model_file::load(file, plan)?, file, plan, origin))
 }
 
 /// Makes a new run start from this state.
@@ -93,7 +96,7 @@ pub(super) fn extend_finished_run(
     let (result, previous) = (directory.join(MODEL_FILE), directory.join(PREVIOUS_MODEL_FILE));
     let initial = match loaded {
         Some(loaded) => loaded,
-        None => InitialState::of_saved(model_file::load_trained(&result, plan)?, &result, plan),
+        None => InitialState::of_saved(model_file::load_trained(&result, plan)?, &result, plan, Some(plan)),
     };
     write(&initial, directory, checkpoints, plan, InitialProgress { examples, steps, abandoned, rounds })?;
     std::fs::rename(&result, &previous)
@@ -115,13 +118,18 @@ fn write(
     let default = directory.join(CHECKPOINTS_DIRECTORY).display().to_string();
     let problem = "could not write the initial parameters for the servers";
     let [parameters, state] = initial.contents().or_fail(Exit::System, problem)?;
-    let (InitialState::Saved(_, tables_file) | InitialState::Declared(_, tables_file)) = initial;
+    let (tables_file, factors) = match initial {
+        InitialState::Saved(_, file, factors) => (file, *factors),
+        InitialState::Declared(_, file) => (file, None),
+    };
     let reader;
     let tables = match tables_file {
         Some(file) => {
             let unreadable = || format!("could not load the embedding tables from {}", file.display());
             reader = TablesReader::open(file).or_fail(Exit::Input, unreadable())?;
-            let parts: Result<_, _> = plan.model.tables.iter().map(|spec| reader.part(spec)).collect();
+            let converted = |part| factors.into_iter().fold(part, TablePart::with_offsets_of);
+            let parts: Result<_, _> =
+                plan.model.tables.iter().map(|spec| reader.part(spec).map(converted)).collect();
             parts.or_fail(Exit::Input, unreadable())?
         }
         None => Vec::new(),

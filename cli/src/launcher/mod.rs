@@ -17,6 +17,7 @@ pub(crate) mod limit;
 mod memory_check;
 pub(crate) mod model_history;
 mod options;
+mod piped_data;
 mod prepare;
 mod processes;
 mod programs;

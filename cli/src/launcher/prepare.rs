@@ -13,6 +13,7 @@ use windlass_transport::CongestionControl;
 use super::initial_state::{self, InitialState};
 use super::memory_check;
 use super::options::{LaunchOptions, Start};
+use super::piped_data;
 use super::programs::Programs;
 use super::script::{Declared, ScriptOptions, ScriptWorkers};
 use super::signals::Interrupts;
@@ -129,8 +130,12 @@ async fn start_new(
     plan.check().or_exit(Exit::Usage)?;
     // A script with a strategy has loaded the file itself.
     let initial_model = initial_model.filter(|_| plan.training.share.is_none());
-    let initial = initial_model.map(|file| initial_state::load(&file, plan)).transpose()?.or(declared);
+    let initial = initial_model
+        .map(|file| initial_state::load(&file, plan, config.initial_plan()?.as_ref()))
+        .transpose()?
+        .or(declared);
     let initial = initial.filter(|_| !plan.is_process_group());
+    piped_data::save(plan, &directory)?;
     let checkpoints = aborted_start::guard(&directory, || {
         run_dir::write_whole(&directory, PLAN_FILE, &plan.to_text())?;
         let checkpoints = claim_checkpoints(&options, &directory, &plan.name)?;
@@ -219,6 +224,7 @@ async fn resume(
             loaded,
         )?;
     }
+    piped_data::save(&mut planned.plan, &directory)?;
     script_result::clear(&directory)?;
     discovery::clear(&directory);
     run_dir::write_whole(&directory, PLAN_FILE, &planned.plan.to_text())?;
@@ -289,7 +295,7 @@ fn check_target(
         )
         .with_hint("remove `--target`"));
     }
-    let is_built_in = planned.scorer.is_some() || planned.sparse.is_some();
+    let is_built_in = planned.data.is_some();
     let has_rounds = matches!(plan.mode, Mode::Fedavg(_));
     let is_evaluated =
         is_built_in || script.is_some_and(|script| script.evaluates || script.validates && has_rounds);

@@ -7,6 +7,7 @@ use windlass_common::plan::Plan;
 
 use crate::error::{Failure, Outcome};
 use crate::evaluation::dataset::{self, is_built_in};
+use crate::evaluation::family::Family;
 use crate::evaluation::scorer::Scorer;
 
 /// The data that was loaded last.
@@ -37,11 +38,8 @@ impl Datasets {
         if !is_built_in(&plan.model.name) {
             return Err("only its own program can evaluate a custom model".into());
         }
-        if plan.ratings().is_some() {
-            return Err("ratings have no classes".into());
-        }
-        if plan.hashed().is_some() {
-            return Err("`report` does not read streamed data (use `windlass eval`)".into());
+        if Family::of_plan(plan) != Family::Dense {
+            return Err("a report needs only the data of dense models".into());
         }
         if let Some((path, has_matched)) = &mut self.copy
             && let Ok(scorer) = dataset::of_plan(plan, Some(path))

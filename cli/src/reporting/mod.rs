@@ -29,6 +29,7 @@ use crate::args::is_listed;
 use crate::config::{OF_SEVERAL_WORKERS, script_name};
 use crate::error::{Failure, Outcome};
 use crate::evaluation::dataset::is_built_in;
+use crate::evaluation::family::RunData;
 use crate::evaluation::scorer::Scorer;
 use crate::run_dir::is_script_plan;
 use crate::ui::format::percent;

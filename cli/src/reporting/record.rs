@@ -14,13 +14,13 @@ use super::metric_choice::MetricChoice;
 use super::timeline::Timeline;
 use crate::args::ModeName;
 use crate::error::{Failure, OrExit, Outcome};
-use crate::evaluation::scorer::{Scorer, all_cores};
-use crate::evaluation::sparse;
+use crate::evaluation::family::{self, Family, RunData};
+use crate::evaluation::scorer::Scorer;
 use crate::run_dir::ranking::Ranking;
 use crate::run_dir::tail::Tail;
 use crate::run_dir::{
-    EVALUATIONS_FILE, INITIAL_FILE, LOGS, MODEL_FILE, PLAN_FILE, is_script_plan, model_file, read_plan,
-    summary, write_whole,
+    EVALUATIONS_FILE, INITIAL_FILE, LOGS, MODEL_FILE, PLAN_FILE, is_script_plan, read_plan, summary,
+    write_whole,
 };
 use crate::ui::warnings::unreported_metric;
 
@@ -272,17 +272,14 @@ impl RunRecord {
     /// Evaluates the final model unless a launcher has. `scorer` is the run's data, or the reason why it is missing.
     pub(super) fn evaluate_final_model(&mut self, scorer: Result<&Scorer, &str>) {
         let (Some(summary), None) = (self.completed(), self.final_evaluation()) else { return };
-        let evaluate = |scorer: &Scorer| -> Outcome<Metrics> {
-            let parameters = model_file::load(&self.directory.join(MODEL_FILE), &self.plan)?;
-            scorer.metrics(&parameters, all_cores()).or_exit(Exit::System)
-        };
-        let metrics = match sparse::of_plan(&self.plan, None).transpose() {
-            Some(scorer) => scorer
-                .and_then(|scorer| scorer.evaluate_file(&self.directory.join(MODEL_FILE), &self.plan))
+        let evaluate =
+            |data: &dyn RunData| data.evaluate_file(&self.directory.join(MODEL_FILE), &self.plan, None);
+        let metrics = match (scorer, Family::of_plan(&self.plan)) {
+            (Ok(scorer), _) => evaluate(scorer).map_err(|failure| failure.message()),
+            (Err(reason), Family::Dense) => Err(reason.to_owned()),
+            _ => family::load_data(&self.plan, None)
+                .and_then(|data| evaluate(&*data))
                 .map_err(|failure| failure.message()),
-            None => scorer
-                .map_err(str::to_owned)
-                .and_then(|scorer| evaluate(scorer).map_err(|failure| failure.message())),
         };
         match metrics {
             Ok(metrics) => {

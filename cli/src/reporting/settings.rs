@@ -362,7 +362,8 @@ impl List {
         self.add_unless("drop-column", schema.dropped.join(", ").as_str(), "");
         self.add_some("categories", (!schema.categories.is_empty()).then(|| digest(&schema.categories)));
         self.add_some("decimal", schema.decimal.as_ref().map(word));
-        self.add_some("missing", schema.missing.as_ref().map(|_| "mean"));
+        // For a dense model, the fingerprint of the data covers the cells that were filled in.
+        self.add_some("missing", schema.hashed.as_ref().and(schema.missing.as_ref()).map(|_| "mean"));
         self.add_some("scale", schema.scale.as_ref().map(digest));
         // The fingerprint covers the choice of columns, and the scale follows from the ratings.
         if let Some(RatingSchema { test_path, columns: _, header: _, row_penalty, scale: _ }) =
@@ -393,6 +394,8 @@ impl List {
             target: _,
             intercepts: _,
             test_rows: _,
+            factors: _,
+            digest: _,
             files: _,
         } = hashed;
         // Only federated modes have hash bits, so they are a property of the mode, not of the model.

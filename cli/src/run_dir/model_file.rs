@@ -146,8 +146,8 @@ pub(crate) fn metadata(file: &Path, key: &str) -> Outcome<Option<String>> {
 /// If the file cannot be written.
 pub(crate) fn write(file: &Path, plan: &Plan, parameters: &[f32]) -> Outcome<()> {
     let layout = plan.layout().or_exit(Exit::Input)?;
-    // These parameters take unscaled features already.
-    let schema = Schema { scale: None, ..plan.data.schema.clone() };
+    // These parameters are converted already.
+    let schema = Schema { scale: None, hashed: None, ..plan.data.schema.clone() };
     write_model(file, &layout, &schema, parameters)
         .or_fail(Exit::System, format!("could not write {}", file.display()))
 }

@@ -6,6 +6,9 @@ use windlass_common::metric::{ACCURACY, LOSS, Metric};
 use windlass_common::records::Metrics;
 use windlass_report::format::{join_list, percent};
 
+use super::format::rating;
+use crate::evaluation::family::Labels;
+
 /// A warning if a model predicts the most common class for every example. `labels` and `predictions` count the
 /// evaluated examples by class. A class without a name in `classes` is shown by its number.
 pub(crate) fn majority_warning(classes: &[String], labels: &[u64], predictions: &[u64]) -> Option<String> {
@@ -24,6 +27,47 @@ pub(crate) fn majority_warning(classes: &[String], labels: &[u64], predictions: 
         "the model always predicts the majority class {name}, so its accuracy of {} is only that class's \
          frequency [no-learning]\nhint: {hint}",
         percent(most as f64 / total as f64)
+    ))
+}
+
+/// The accuracy of always predicting the most common class, given the number of examples in each.
+pub(crate) fn majority_fraction(counts: &[u64]) -> f64 {
+    counts.iter().copied().max().unwrap_or(0) as f64 / counts.iter().sum::<u64>() as f64
+}
+
+/// A warning if a model with this loss and accuracy is no better than one that ignores its inputs. A classifier that is
+/// merely overconfident gets none.
+pub(crate) fn constant_warning(
+    labels: &Labels,
+    loss: f64,
+    accuracy: Option<f64>,
+    lr_flag: &str,
+) -> Option<String> {
+    let comparison = match labels {
+        Labels::Numbers { squared_error } if loss < *squared_error || *squared_error == 0.0 => return None,
+        Labels::Numbers { squared_error } => format!(
+            "its RMSE is {}, and always predicting the mean gives {}",
+            rating(loss.sqrt()),
+            rating(squared_error.sqrt())
+        ),
+        Labels::Classes(counts) => {
+            let (total, majority) = (counts.iter().sum::<u64>() as f64, majority_fraction(counts));
+            let fractions = counts.iter().filter(|&&count| count > 0).map(|&count| count as f64 / total);
+            let entropy: f64 = fractions.map(|fraction| -fraction * fraction.ln()).sum();
+            let luck = 2.0 * (majority * (1.0 - majority) / total).sqrt();
+            if loss < entropy || accuracy? > majority + luck || majority == 1.0 {
+                return None;
+            }
+            format!(
+                "its loss is {loss:.4} and its accuracy {}, and the frequencies of the classes give {entropy:.4} and {}",
+                percent(accuracy?),
+                percent(majority)
+            )
+        }
+    };
+    Some(format!(
+        "the model is no better than a constant: {comparison} [no-learning]\n\
+         hint: try another `{lr_flag}` or `--epochs`, and check that the columns can predict the label"
     ))
 }
 

@@ -11,8 +11,9 @@ use std::path::{Path, PathBuf};
 
 use safetensors::tensor::{Dtype, TensorInfo};
 use serde::Serialize;
+use windlass_common::embedding::{Conversion, Factors};
 use windlass_common::layout::Layout;
-use windlass_common::plan::{FeatureScale, Schema};
+use windlass_common::plan::{FeatureScale, HashedSchema, Schema};
 
 use crate::header;
 use crate::local::TemporaryFile;
@@ -31,6 +32,8 @@ pub struct ModelWriter {
     offsets: Vec<u64>,
     /// The buffered first layer, if a feature scale must be folded into it.
     first_layer: Option<FirstLayer>,
+    /// The factors and the row length of the second variable, if it has the rows of a factorization machine.
+    factors: Option<(Factors, usize)>,
     /// The temporary file, which is created on the first write.
     file: Option<TemporaryFile>,
 }
@@ -63,7 +66,7 @@ pub fn write_model(path: &Path, layout: &Layout, schema: &Schema, parameters: &[
 
 impl ModelWriter {
     /// Prepares a file for variables with these names and shapes. If the schema has a scale, the first layer is
-    /// converted so that it takes unscaled features.
+    /// converted so that it takes unscaled features. The offsets of a factorization machine become its factors.
     ///
     /// # Errors
     /// If the header would be too large.
@@ -91,7 +94,8 @@ impl ModelWriter {
             }),
             _ => None,
         };
-        Ok(Self { path: path.to_owned(), header, offsets, first_layer, file: None })
+        let factors = schema.hashed.as_ref().and_then(HashedSchema::dense_factors);
+        Ok(Self { path: path.to_owned(), header, offsets, first_layer, factors, file: None })
     }
 
     /// Writes `bytes` at byte `offset` within the variable whose index is `variable`.
@@ -103,6 +107,13 @@ impl ModelWriter {
             bytemuck::cast_slice_mut(tensor)[offset as usize..][..bytes.len()].copy_from_slice(bytes);
             return Ok(());
         }
+        let converted = self.factors.filter(|_| variable == 1).map(|(factors, dim)| {
+            let mut elements = vec![0.0; bytes.len() / 4];
+            bytemuck::cast_slice_mut(&mut elements).copy_from_slice(bytes);
+            factors.convert(Conversion::Save, dim, offset / 4, &mut elements);
+            elements
+        });
+        let bytes = converted.as_deref().map_or(bytes, bytemuck::cast_slice);
         get_or_create_file(&mut self.file, &self.path)?
             .file()
             .write_all_at(bytes, self.offsets[variable] + offset)

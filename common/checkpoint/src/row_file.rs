@@ -8,7 +8,7 @@ use std::ops::Range;
 
 use bytemuck::{cast_slice, cast_slice_mut};
 use serde::{Deserialize, Serialize};
-use windlass_common::embedding::{RecordKind, Table, TableSpec};
+use windlass_common::embedding::{Conversion, Factors, RecordKind, Table, TableSpec};
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::content::CHUNK_BYTES;
@@ -68,6 +68,19 @@ pub struct TablePart<'a> {
     pub(crate) entry: TableEntry,
     /// The row records and then the admission candidates' records, in blocks of 32-bit words.
     pub(crate) blocks: Box<dyn Iterator<Item = io::Result<Vec<u32>>> + Send + 'a>,
+}
+
+impl TablePart<'_> {
+    /// Converts the saved factors of a factorization machine for training. Such a table has no candidates.
+    #[must_use]
+    pub fn with_offsets_of(self, factors: Factors) -> Self {
+        let layout = self.spec.layout();
+        let convert = move |mut records: Vec<u32>| {
+            factors.convert_records(Conversion::Load, layout, &mut records);
+            records
+        };
+        Self { blocks: Box::new(self.blocks.map(move |block| block.map(convert))), ..self }
+    }
 }
 
 impl<'a> From<&'a Table> for TablePart<'a> {

@@ -57,22 +57,10 @@ impl TablesReader {
     pub fn part<'a>(&'a self, spec: &'a TableSpec) -> io::Result<TablePart<'a>> {
         let (layout, find) =
             (spec.layout(), |name, dtype, shape: &[usize]| self.tensor_offset(spec, name, dtype, shape));
-        let [rows, candidate_count] = ["weight", "candidates"].map(|name| {
-            self.header
-                .metadata
-                .info(&spec.tensor_name(name))
-                .and_then(|info| info.shape.first().copied())
-                .unwrap_or(0)
-        });
-        let weight = find("weight", Dtype::F32, &[rows, layout.dim])?;
-        if weight.is_none() {
-            return Err(io::Error::other(format!("it lacks the tensor {}", spec.tensor_name("weight"))));
-        }
+        let (rows, weight) = self.weight_of(spec)?;
+        let candidate_count = self.tensor_len(spec, "candidates");
         let (ids, last_step) = (find("ids", Dtype::I64, &[rows])?, find("last_step", Dtype::I64, &[rows])?);
-        let read_ids = move |range: &Range<usize>| match ids {
-            Some(_) => self.read(ids, range, 1),
-            None => Ok(range.clone().map(|id| id as u64).collect()),
-        };
+        let read_ids = move |range: &Range<usize>| self.read_ids(ids, range);
         if spec.max_rows.is_some() {
             let too_many =
                 |problem| io::Error::other(format!("in {}, {problem}", spec.tensor_name("weight")));
@@ -107,6 +95,38 @@ impl TablesReader {
             candidates: candidate_count as u64,
         };
         Ok(TablePart { spec, entry, blocks: Box::new(row_blocks.chain(candidate_blocks)) })
+    }
+
+    /// Reads only the ids of a table and their concatenated rows.
+    ///
+    /// # Errors
+    /// If the file lacks the table, or a tensor has the wrong type or shape.
+    pub fn ids_and_weights(&self, spec: &TableSpec) -> io::Result<(Vec<u64>, Vec<f32>)> {
+        let (rows, weight) = self.weight_of(spec)?;
+        let ids = self.tensor_offset(spec, "ids", Dtype::I64, &[rows])?;
+        Ok((self.read_ids(ids, &(0..rows))?, self.read(weight, &(0..rows), spec.dim as usize)?))
+    }
+
+    /// The number of a table's rows, and their offset.
+    fn weight_of(&self, spec: &TableSpec) -> io::Result<(usize, Option<u64>)> {
+        let rows = self.tensor_len(spec, "weight");
+        match self.tensor_offset(spec, "weight", Dtype::F32, &[rows, spec.dim as usize])? {
+            None => Err(io::Error::other(format!("it lacks the tensor {}", spec.tensor_name("weight")))),
+            offset => Ok((rows, offset)),
+        }
+    }
+
+    /// The first dimension of one of a table's tensors, or 0 if the file lacks it.
+    fn tensor_len(&self, spec: &TableSpec, tensor: &str) -> usize {
+        let info = self.header.metadata.info(&spec.tensor_name(tensor));
+        info.and_then(|info| info.shape.first().copied()).unwrap_or(0)
+    }
+
+    fn read_ids(&self, tensor: Option<u64>, rows: &Range<usize>) -> io::Result<Vec<u64>> {
+        match tensor {
+            Some(_) => self.read(tensor, rows, 1),
+            None => Ok(rows.clone().map(|id| id as u64).collect()),
+        }
     }
 
     /// The offset of one of a table's tensors, if the file has it.

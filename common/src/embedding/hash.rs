@@ -19,9 +19,15 @@ pub(super) fn bucket(id: u64, buckets: u32) -> u32 {
 
 /// Writes an id's initial row, which is uniform between `-range` and `range`.
 pub fn fill_initial(seed: u64, id: u64, range: f32, row: &mut [f32]) {
-    let (stream, unit) = (mix(mix(seed) ^ mix(id)), range / (1 << 23) as f32);
-    for (column, value) in (0_u64..).zip(row) {
-        let bits = mix(stream.wrapping_add(column.wrapping_mul(GOLDEN_GAMMA))).cast_signed() >> 40;
-        *value = bits as f32 * unit;
+    for (column, value) in (0..).zip(row) {
+        *value = initial_element(seed, id, range, column);
     }
+}
+
+/// One element of an id's initial row.
+#[inline]
+pub(super) fn initial_element(seed: u64, id: u64, range: f32, column: u64) -> f32 {
+    let (stream, unit) = (mix(mix(seed) ^ mix(id)), range / (1 << 23) as f32);
+    let bits = mix(stream.wrapping_add(column.wrapping_mul(GOLDEN_GAMMA))).cast_signed() >> 40;
+    bits as f32 * unit
 }

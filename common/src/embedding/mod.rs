@@ -11,6 +11,7 @@
 //! - A row's state depends only on the updates to its *hash bucket*, and every bucket has one owner.
 
 mod columns;
+mod factors;
 mod gradients;
 mod hash;
 mod lookup;
@@ -24,6 +25,7 @@ mod tables;
 mod tests;
 
 pub use columns::TableColumns;
+pub use factors::{Conversion, Factors};
 pub use gradients::{route_gradients, sum_duplicates};
 pub use hash::{fill_initial, mix};
 pub use lookup::Lookup;

@@ -5,6 +5,7 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
+use super::factors::{Conversion, Factors};
 use super::hash;
 use super::optimizer::RowOptimizer;
 use super::record::{RecordKind, RecordLayout};
@@ -46,6 +47,9 @@ pub struct TableSpec {
     /// The number of hash buckets. By default, it is derived from `max_rows`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub buckets: Option<u32>,
+    /// Present if the rows are those of a factorization machine, which exports convert.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub factors: Option<Factors>,
     /// The optimizer that updates the rows.
     pub optimizer: RowOptimizer,
 }
@@ -62,6 +66,7 @@ impl TableSpec {
             expire_after,
             max_rows,
             buckets,
+            factors: None,
             optimizer,
         }
     }
@@ -120,20 +125,27 @@ impl TableSpec {
         self.init_range == 0.0 && matches!(self.optimizer, RowOptimizer::Ftrl(_))
     }
 
-    /// The records of those rows that belong in an export.
+    /// The records of those rows that belong in an export, in the form in which they are saved.
     pub fn exported<'a>(&self, records: &'a [u32]) -> Cow<'a, [u32]> {
-        if !self.omits_zero_rows() {
-            return records.into();
+        let mut exported = match self.omits_zero_rows() {
+            true => Vec::from_iter(self.exported_rows(records)).concat().into(),
+            false => Cow::Borrowed(records),
+        };
+        if let Some(factors) = self.factors {
+            factors.convert_records(Conversion::Save, self.layout(), exported.to_mut());
         }
-        let layout = self.layout();
-        let rows = records.chunks_exact(layout.words(RecordKind::Row));
-        let nonzero = rows.filter(|row| layout.weights(row).iter().any(|&weight| weight != 0.0));
-        Vec::from_iter(nonzero).concat().into()
+        exported
     }
 
     /// The number of rows among these records that belong in an export.
     pub fn count_exported(&self, records: &[u32]) -> u64 {
-        (self.exported(records).len() / self.layout().words(RecordKind::Row)) as u64
+        self.exported_rows(records).count() as u64
+    }
+
+    fn exported_rows<'a>(&self, records: &'a [u32]) -> impl Iterator<Item = &'a [u32]> {
+        let (layout, keeps_zeros) = (self.layout(), !self.omits_zero_rows());
+        let rows = records.chunks_exact(layout.words(RecordKind::Row));
+        rows.filter(move |row| keeps_zeros || layout.weights(row).iter().any(|&weight| weight != 0.0))
     }
 
     /// The number of hash buckets.

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::{Partition, Plan, PlanError};
+use crate::embedding::Factors;
 
 /// The largest value of [`HashedSchema::hash_bits`].
 const HASH_BITS_MAX: u32 = 28;
@@ -27,6 +28,13 @@ pub struct HashedSchema {
     pub shuffle_rows: u64,
     /// In a federated mode, the weights are a dense variable with `2^hash_bits` rows instead of a table.
     pub hash_bits: Option<u32>,
+    /// Present for a factorization machine whose saved models have its factors. Before format 13, they have the
+    /// offsets that are trained.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub factors: Option<Factors>,
+    /// A hash of the first examples, which is the same in every file format. It is empty before format 13.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub digest: String,
     /// The training files that have rows, in order.
     pub files: Vec<IndexedFile>,
 }
@@ -81,6 +89,13 @@ impl HashedSchema {
     pub fn rows(&self) -> u64 {
         self.files.iter().fold(0, |sum, file| sum.saturating_add(file.end().rows))
     }
+
+    /// The factors and the length of a row, if the rows are a dense variable that is converted when it is saved.
+    /// That variable follows the bias.
+    pub fn dense_factors(&self) -> Option<(Factors, usize)> {
+        let factors = self.hash_bits.and(self.factors)?;
+        Some((factors, self.intercepts.len().max(1) * (1 + factors.0 as usize)))
+    }
 }
 
 impl Plan {
@@ -95,8 +110,9 @@ impl Plan {
         if let Some(bits) = hashed.hash_bits.filter(|bits| !(1..=HASH_BITS_MAX).contains(bits)) {
             return PlanError::range("--hash-bits", bits, format!("use 1 to {HASH_BITS_MAX}"));
         }
-        if clients.partition != Partition::Iid || clients.held_out > 0.0 || clients.feature_noise > 0.0 {
-            let reason = "a model with hashed features requires `--partition iid`, without holdout or noise";
+        if clients.partition == Partition::Own || clients.held_out > 0.0 || clients.feature_noise > 0.0 {
+            let reason =
+                "a model with hashed features supports neither `--partition own`, nor holdout or noise";
             return PlanError::range("clients", "", reason);
         }
         let is_indexed = |file: &IndexedFile| {

@@ -79,7 +79,7 @@ pub use self::{
 };
 
 /// The current version of the plan's file format.
-pub const FORMAT: u32 = 12;
+pub const FORMAT: u32 = 13;
 /// The oldest plan format that can be read.
 ///
 /// A plan is never upgraded. A plan without a schema does not gain one, and its data is read in the same way
@@ -504,6 +504,11 @@ impl Plan {
             return Err(PlanError::Text(format!(
                 "a metric, a test file, column positions and hashed features require format 9, but the plan has \
                  format {format}"
+            )));
+        }
+        if format < 13 && hashed.as_ref().is_some_and(|hashed| hashed.factors.is_some()) {
+            return Err(PlanError::Text(format!(
+                "saving the factors of fm requires format 13, but the plan has format {format}"
             )));
         }
         let links = &plan.heterogeneity;

@@ -6,6 +6,7 @@ use std::iter::repeat_n;
 use serde::{Deserialize, Serialize};
 
 use super::{CUSTOM_MODEL, HashedSchema, Plan, PlanError, RatingSchema};
+use crate::embedding::Conversion;
 use crate::layout::Variable;
 
 /// The classes, feature columns and preprocessing of a run's data. Each file is matched to the schema by
@@ -205,6 +206,7 @@ impl Schema {
             let (weights, rest) = values.split_at_mut(weight.len() as usize);
             scale.fold(&weight.shape, weights, &mut rest[..bias.len() as usize]);
         }
+        self.convert_factors(Conversion::Save, variables, values);
     }
 
     /// Converts a saved model's parameters for training on scaled features. This is the inverse of
@@ -213,6 +215,14 @@ impl Schema {
         if let (Some(scale), [weight, bias, ..]) = (&self.scale, variables) {
             let (weights, rest) = values.split_at_mut(weight.len() as usize);
             scale.unfold(&weight.shape, weights, &mut rest[..bias.len() as usize]);
+        }
+        self.convert_factors(Conversion::Load, variables, values);
+    }
+
+    fn convert_factors(&self, conversion: Conversion, variables: &[Variable], values: &mut [f32]) {
+        let factors = self.hashed.as_ref().and_then(HashedSchema::dense_factors);
+        if let (Some((factors, dim)), [bias, _]) = (factors, variables) {
+            factors.convert(conversion, dim, 0, &mut values[bias.len() as usize..]);
         }
     }
 

@@ -2,14 +2,15 @@
 
 use std::collections::HashMap;
 use std::path::Path;
+use std::rc::Rc;
 
 use windlass_common::plan::{DecimalSeparator, Schema};
 
 use super::layout::{FileKind, FileLayout};
 use super::names::NameIndex;
 use super::overview::select_columns;
+use super::rows::RowFormat;
 use super::table::quote;
-use super::text::NormalizedText;
 use super::{ColumnOptions, DataError, DataNames};
 
 /// The requirements on a CSV file, which depend on whether it is used for training, testing or prediction.
@@ -70,16 +71,41 @@ pub(super) enum ColumnRole {
     Unused,
 }
 
+/// A table, with the meaning of its columns.
+pub(super) struct TableFormat {
+    pub(super) rows: Rc<RowFormat>,
+    pub(super) roles: Vec<ColumnRole>,
+    /// The names of the features, in order.
+    pub(super) features: Vec<String>,
+}
+
+impl TableFormat {
+    /// Recognizes a table, and matches its columns. Returns `None` if the file has no text at all.
+    pub(super) fn read(
+        file: &Path,
+        columns: ColumnOptions<'_>,
+        role: FileRole<'_>,
+    ) -> Result<Option<Self>, DataError> {
+        let layout = detect_table(file, columns, role)?;
+        if layout.is_empty() {
+            return Ok(None);
+        }
+        let (roles, features) = assign_roles(file, &layout.names, columns, role)?;
+        let classes = role.expected.map_or(&columns.schema.classes[..], |expected| expected.classes);
+        let rows = RowFormat::new(file, layout, &roles, columns.skips_missing_labels.then_some(classes))?;
+        Ok(Some(Self { rows, roles, features }))
+    }
+}
+
 /// Recognizes a table. If it has no header, its columns get the names of those in the training file.
-pub(super) fn detect_table(
+fn detect_table(
     file: &Path,
-    text: &mut NormalizedText<'_>,
     columns: ColumnOptions<'_>,
     role: FileRole<'_>,
 ) -> Result<FileLayout, DataError> {
     let first = role.expected.and_then(|expected| expected.features.first()).filter(|_| !role.has_labels);
     let (sought, known) = (first.map_or(columns.label, String::as_str), &columns.schema.columns);
-    let mut layout = FileLayout::detect(text, Some(sought))?;
+    let mut layout = FileLayout::read(file, Some(sought))?;
     if layout.kind == FileKind::Libsvm {
         let hint =
             "train on LIBSVM files with `--model logistic` or `fm:FACTORS`, and do not mix the formats";
@@ -121,7 +147,7 @@ pub(super) fn find_carried(file: &Path, names: &[String], flag: &str) -> Result<
 }
 
 /// Returns the role of each column and the ordered feature names.
-pub(super) fn assign_roles(
+fn assign_roles(
     file: &Path,
     names: &[String],
     columns: ColumnOptions<'_>,

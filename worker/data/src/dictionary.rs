@@ -1,11 +1,16 @@
 //! Dictionary-encodes a CSV column by assigning an integer code to each distinct value.
 
 use std::collections::HashMap;
+use std::path::Path;
+use std::rc::Rc;
 
 use windlass_common::plan::DecimalSeparator;
 
 use super::numbers::canonical_number;
+use super::rows::RowReader;
+use super::table::quote;
 use super::text::decode;
+use super::{DataError, GROUPS_MAX, Groups};
 
 /// A dictionary-encoded column, whose distinct values are numbered in order of first appearance.
 #[derive(Debug, Default)]
@@ -23,7 +28,8 @@ pub(super) struct DictionaryColumn {
 pub(super) struct DictionaryEntry {
     /// The decoded cell, without surrounding whitespace.
     pub(super) text: String,
-    /// The line of the file on which the value first appears, for messages.
+    /// The file and the line in which the value first appears, for messages.
+    pub(super) file: Rc<Path>,
     pub(super) first_line: u64,
 }
 
@@ -37,8 +43,13 @@ pub(super) enum DictionaryError {
 }
 
 impl DictionaryColumn {
-    /// Appends the next row's cell. The column may have at most `distinct_max` distinct values.
-    pub(super) fn add(&mut self, cell: &[u8], line: u64, distinct_max: usize) -> Result<(), DictionaryError> {
+    /// Appends the next cell of one file. The column may have at most `distinct_max` distinct values.
+    pub(super) fn add(
+        &mut self,
+        cell: &[u8],
+        (file, first_line): (&Path, u64),
+        distinct_max: usize,
+    ) -> Result<(), DictionaryError> {
         if let Some(&known) = self.code_by_cell.get(cell) {
             self.row_codes.push(known);
             return Ok(());
@@ -51,10 +62,43 @@ impl DictionaryColumn {
             return Err(DictionaryError::TooMany { text });
         }
         let new = self.entries.len() as u32;
+        let file = self.entries.first().map_or_else(|| file.into(), |first| Rc::clone(&first.file));
         self.code_by_cell.insert(cell.to_owned(), new);
         self.row_codes.push(new);
-        self.entries.push(DictionaryEntry { text, first_line: line });
+        self.entries.push(DictionaryEntry { text, file, first_line });
         Ok(())
+    }
+
+    /// Appends the current row's cell of the column that identifies its client.
+    pub(super) fn add_client(&mut self, reader: &RowReader, position: usize) -> Result<(), DataError> {
+        let (format, line) = (&reader.format, reader.line);
+        self.add(&reader.record[position], (&format.path, line), GROUPS_MAX).map_err(|error| {
+            let (file, column) = (format.path.clone(), quote(&format.layout.names[position]));
+            match error {
+                DictionaryError::Empty => DataError::NoGroup { file, line, column },
+                DictionaryError::TooMany { text } => {
+                    DataError::TooManyGroups { file, line, column, found: quote(&text) }
+                }
+            }
+        })
+    }
+
+    /// Appends the rows of another file. Equal entries stay apart until they are merged.
+    pub(super) fn append(&mut self, other: Self) {
+        let first = self.entries.len() as u32;
+        self.row_codes.extend(other.row_codes.into_iter().map(|code| first + code));
+        self.entries.extend(other.entries);
+    }
+
+    /// Groups the rows by their values.
+    pub(super) fn into_groups(self, column: String) -> Groups {
+        let ranks = self.ranks();
+        let group_of = Vec::from_iter(self.entries.iter().map(|entry| ranks[&entry.text]));
+        Groups {
+            column,
+            of_example: self.row_codes.iter().map(|&code| group_of[code as usize]).collect(),
+            names: self.sorted().into_iter().map(str::to_owned).collect(),
+        }
     }
 
     /// Merges entries that differ only in surrounding whitespace. If `decimal` is given and all entries are
@@ -102,7 +146,7 @@ mod tests {
     fn words(cells: &[&str]) -> DictionaryColumn {
         let mut words = DictionaryColumn::default();
         for (row, cell) in cells.iter().enumerate() {
-            words.add(cell.as_bytes(), row as u64 + 2, 100).unwrap();
+            words.add(cell.as_bytes(), (Path::new("a"), row as u64 + 2), 100).unwrap();
         }
         words
     }
@@ -142,9 +186,12 @@ mod tests {
     #[test]
     fn empty_cell_and_excess_entry_are_rejected() {
         let mut words = words(&["a", "b"]);
-        assert_eq!(words.add(b"  ", 4, 2), Err(DictionaryError::Empty));
-        assert_eq!(words.add(b"c", 4, 2), Err(DictionaryError::TooMany { text: "c".into() }));
-        assert_eq!(words.add(b"a", 4, 2), Ok(()));
+        assert_eq!(words.add(b"  ", (Path::new("a"), 4), 2), Err(DictionaryError::Empty));
+        assert_eq!(
+            words.add(b"c", (Path::new("a"), 4), 2),
+            Err(DictionaryError::TooMany { text: "c".into() })
+        );
+        assert_eq!(words.add(b"a", (Path::new("a"), 4), 2), Ok(()));
         assert_eq!(words.row_codes, [0, 1, 0]);
     }
 }

@@ -6,14 +6,14 @@ use std::path::{Path, PathBuf};
 use super::{BYTES_MAX, CLASSES_MAX, GROUPS_MAX};
 
 /// The remedy suggested when a file's header row appears again among its data rows.
-pub(super) const REPEATED_HEADER_HINT: &str =
+const REPEATED_HEADER_HINT: &str =
     "remove that line, and check that the rows below it have the same column order";
 
 /// An error from loading or validating a dataset.
 #[derive(Debug, thiserror::Error)]
 #[allow(missing_docs)]
 pub enum DataError {
-    #[error("cannot open {}: {source}; hint: `--data` takes a directory or a CSV file", path.display())]
+    #[error("cannot open {}: {source}; hint: `--data` takes a directory, or a CSV, LIBSVM or Parquet file", path.display())]
     NoSuchPath { path: PathBuf, source: io::Error },
     #[error(
         "no data found in {}; hint: provide train.csv and test.csv, part files, or the IDX files \
@@ -65,7 +65,7 @@ pub enum DataError {
     NoLabel { file: PathBuf, line: u64 },
     #[error(
         "{} line {line}: label {found} exceeds the limit of {CLASSES_MAX} classes; hint: for \
-         regression, pass `--model linear`", file.display()
+         regression, pass `--task regression`", file.display()
     )]
     TooManyClasses { file: PathBuf, line: u64, found: String },
     #[error("{}: column {column} holds the labels, so it cannot also identify clients", file.display())]
@@ -114,15 +114,16 @@ pub enum DataError {
          hint: pass --decimal point or --decimal comma", file.display()
     )]
     Undecided { file: PathBuf, line: u64, found: String },
-    #[error("{} line {line}: a quote is not closed on this line", file.display())]
+    #[error("{} line {line}: a quote is not closed on this line; hint: close or remove it", file.display())]
     OpenQuote { file: PathBuf, line: u64 },
     #[error(
         "{} is a workbook or an archive, not a text file; hint: save the table as CSV, or unpack the archive", file.display()
     )]
     Workbook { file: PathBuf },
     #[error(
-        "{} holds Parquet data, but built-in models read only CSV and IDX; hint: convert it in Python with \
-         `pandas.read_parquet({path:?}).to_csv(\"data.csv\", index=False)`", path.display()
+        "{} is a Parquet file, which this build of Windlass cannot read; hint: install the Python package, build \
+         with `--features parquet`, or convert it with `pandas.read_parquet({path:?}).to_csv(\"data.csv\", index=False)`",
+        path.display()
     )]
     Parquet { path: PathBuf },
     #[error("{} line {line}, column {column}: {found:?} is not a boolean; hint: use true, false, 1 or 0", file.display())]
@@ -134,7 +135,7 @@ pub enum DataError {
          model's plan.toml, with the same letter case", file.display()
     )]
     NoKnownCategory { file: PathBuf, column: String },
-    #[error("{} is not a CSV file: {reason}", file.display())]
+    #[error("{} is not a CSV file: {reason}; hint: add the missing cells, or quote those that contain the separator", file.display())]
     Csv { file: PathBuf, reason: String },
     #[error("{} has 1 example, but at least 2 are needed to hold out a test set", file.display())]
     TooFewToHoldOut { file: PathBuf },

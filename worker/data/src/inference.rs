@@ -4,22 +4,21 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use windlass_common::plan::DecimalSeparator;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::columns::{ColumnRole, FileRole, assign_roles, detect_table};
+use super::columns::{ColumnRole, ExpectedSchema, FileRole, TableFormat};
 use super::encoding::parse_boolean;
 use super::hashed::is_continuous;
 use super::layout::FileLayout;
 use super::names::NameIndex;
 use super::numbers::{CellError, NumberParser};
-use super::rows::for_each_row;
-use super::source::FileSource;
+use super::rows::RowReader;
 use super::table::quote;
-use super::text::{NormalizedText, decode};
-use super::{CLASSES_MAX, ColumnOptions, DataError, LABEL_COLUMN, table};
+use super::text::decode;
+use super::{CLASSES_MAX, ColumnOptions, DataError, LABEL_COLUMN, TextFiles};
 
 /// The usual names of the label column besides the default, in order of preference. Letter case is ignored.
 pub const OTHER_LABEL_COLUMNS: [&str; 2] = ["target", "class"];
@@ -95,14 +94,12 @@ pub enum ColumnKind {
 }
 
 /// Returns the name from [`OTHER_LABEL_COLUMNS`] that a CSV header uses instead of the default label column,
-/// if any. `path` is a CSV file or a directory with `train.csv`. An unreadable file also gives `None`, and
+/// if any. `path` is a file or a directory with training files. An unreadable file also gives `None`, and
 /// the error is reported when the file is loaded.
 pub fn other_label_column(path: &Path) -> Option<&'static str> {
-    let file =
-        if path.is_file() { path.to_owned() } else { table::find_split_file(path, "train").ok()?? };
-    let mut text = NormalizedText::open(&file, FileSource::open(&file).ok()?).ok()?;
-    let mut header_width = |column: &str| {
-        let layout = FileLayout::detect(&mut text, Some(column)).ok()?;
+    let file = TextFiles::find(path, None).ok()??.train.swap_remove(0);
+    let header_width = |column: &str| {
+        let layout = FileLayout::read(&file, Some(column)).ok()?;
         NameIndex::new(&layout.names).find(column).map(|_| layout.width())
     };
     if header_width(LABEL_COLUMN).is_some() {
@@ -114,29 +111,45 @@ pub fn other_label_column(path: &Path) -> Option<&'static str> {
 }
 
 /// Infers the feature columns for which the schema lists no categories.
-pub(super) fn infer(file: &Path, columns: ColumnOptions<'_>, extent: Extent) -> Result<Inference, DataError> {
-    let mut text = NormalizedText::open(file, FileSource::open(file)?)?;
-    let role = FileRole { has_owners: true, has_labels: true, expected: None };
-    let header = detect_table(file, &mut text, columns, role)?;
-    let (roles, features) = assign_roles(file, &header.names, columns, role)?;
-    let mut statistics = Vec::from_iter(features.iter().map(|_| ColumnStatistics::default()));
-    let mut numbers = NumberParser::new(DecimalSeparator::Point);
-    let limit = if extent == Extent::Whole { usize::MAX } else { SAMPLE_CELLS.div_ceil(roles.len()) };
-    let mut labels = HashSet::new();
-    let is_whole = for_each_row::<DataError>(file, text, (&header, &roles), limit, |row, line| {
-        if header.is_repeated_by(row) {
-            return Err(DataError::RepeatedHeader { file: file.to_owned(), line });
-        }
-        for (cell, column_role) in row.iter().zip(&roles) {
-            if let ColumnRole::Feature(feature) = *column_role {
-                statistics[feature].add(cell, line, &mut numbers);
-            } else if *column_role == ColumnRole::Label && labels.len() <= CLASSES_MAX {
-                labels.insert(decode(cell).into_owned());
+pub(super) fn infer(
+    files: &[PathBuf],
+    columns: ColumnOptions<'_>,
+    extent: Extent,
+) -> Result<Inference, DataError> {
+    let (mut features, mut statistics) = (Vec::new(), Vec::<ColumnStatistics>::new());
+    let (mut labels, mut cells, mut is_whole) = (HashSet::new(), 0, true);
+    'files: for file in files {
+        let expected = ExpectedSchema {
+            features: &features,
+            origin: "the first file",
+            ..ExpectedSchema::from_schema(columns.schema)
+        };
+        let role = FileRole { has_owners: true, has_labels: true, expected: Some(expected) };
+        let Some(format) = TableFormat::read(file, columns, role)? else { continue };
+        features = format.features;
+        statistics.resize_with(features.len(), ColumnStatistics::default);
+        let (mut reader, mut numbers) =
+            (RowReader::at_start(format.rows)?, NumberParser::new(DecimalSeparator::Point));
+        while reader.advance()? {
+            if extent == Extent::Sample && cells >= SAMPLE_CELLS {
+                is_whole = false;
+                break 'files;
+            }
+            if reader.is_header() {
+                return Err(reader.repeated_header());
+            }
+            cells += format.roles.len();
+            for (cell, role) in reader.record.iter().zip(&format.roles) {
+                if let ColumnRole::Feature(feature) = *role {
+                    statistics[feature].add(cell, reader.line, &mut numbers);
+                } else if *role == ColumnRole::Label && labels.len() <= CLASSES_MAX {
+                    labels.insert(decode(cell).into_owned());
+                }
             }
         }
-        Ok(())
-    })?;
-    let is_continuous = is_continuous(&Vec::from_iter(labels), statistics[0].rows);
+    }
+    let is_continuous =
+        is_continuous(&Vec::from_iter(labels), statistics.first().map_or(0, |column| column.rows));
     let undeclared = features
         .into_iter()
         .zip(statistics)

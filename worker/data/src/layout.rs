@@ -1,17 +1,21 @@
-//! Recognizes the separator, the title rows and the header of a text file. Every reader of tables, ratings
+//! Recognizes the separator, the title rows and the header of a file. Every reader of tables, ratings
 //! and LIBSVM files starts here.
 
 use std::cmp::Reverse;
+use std::path::Path;
 
 use windlass_common::plan::DecimalSeparator;
 
 use super::DataError;
 use super::names::NameIndex;
 use super::numbers::{CellError, NumberParser};
+use super::parquet::{self, ParquetRecords};
+use super::pipe::SharedFile;
 use super::record::Record;
 use super::record_reader::Separator::{self, Byte, Colons, Whitespace};
 use super::record_reader::{is_blank, records_in};
-use super::text::{NormalizedText, decode};
+use super::records::Records;
+use super::text::{TextStart, decode, read_error};
 
 /// Separators in order of priority. The later ones also occur within cells, such as lists of genres.
 const SEPARATORS: [Separator; 5] = [Byte(b'\t'), Colons, Byte(b';'), Byte(b','), Byte(b'|')];
@@ -31,7 +35,7 @@ pub enum FileKind {
     Libsvm,
 }
 
-/// How a text file is laid out.
+/// How a file is laid out.
 #[derive(Clone, Debug)]
 pub(super) struct FileLayout {
     pub(super) kind: FileKind,
@@ -43,17 +47,33 @@ pub(super) struct FileLayout {
     pub(super) names: Vec<String>,
     /// The header's nonempty cells in their original spelling, sorted.
     sorted_cells: Vec<String>,
+    /// Whether this is a Parquet file, whose numbers have a decimal point, and whose header is not a record.
+    pub(super) is_parquet: bool,
+    /// The columns of a Parquet file that have lists or maps. Their cells are read as empty.
+    pub(super) nested: Vec<usize>,
 }
 
 impl FileLayout {
     /// Recognizes a file. A row that has the column `expected` is its header. Without such a row, the numbers
     /// and the types of the cells decide.
-    pub(super) fn detect(text: &mut NormalizedText<'_>, expected: Option<&str>) -> Result<Self, DataError> {
-        // A very wide table needs more than the usual prefix.
-        while text.prefix().split(|&byte| byte == b'\n').nth(PREAMBLE_ROWS_MAX + 2).is_none()
-            && text.extend_prefix()?
+    pub(super) fn read(path: &Path, expected: Option<&str>) -> Result<Self, DataError> {
+        let file = SharedFile::open(path).map_err(|error| read_error(path, error))?;
+        if parquet::is_parquet(&file) {
+            let (names, nested) = ParquetRecords::open(path, file, 0)?.columns();
+            let names = names.iter().map(|text| name(text.as_bytes())).collect();
+            return Ok(Self {
+                names,
+                nested,
+                is_parquet: true,
+                ..Self::new(b"", Byte(b','), 0, FileKind::Header)
+            });
+        }
+        let mut start = TextStart::read(path, &file)?;
+        // A very wide table needs more than the usual start.
+        while start.text.split(|&byte| byte == b'\n').nth(PREAMBLE_ROWS_MAX + 2).is_none()
+            && start.extend()?
         {}
-        let start = text.prefix();
+        let start = &start.text[..];
         let named =
             SEPARATORS.into_iter().filter_map(|separator| Self::with_column(start, separator, expected?));
         let rank = |layout: &Self| (layout.named_columns(), layout.separator == Byte(b','));
@@ -67,7 +87,7 @@ impl FileLayout {
 
     /// The number of records above the first row of data.
     pub(super) fn leading_rows(&self) -> usize {
-        self.preamble_rows + usize::from(self.kind == FileKind::Header)
+        self.preamble_rows + usize::from(self.kind == FileKind::Header && !self.is_parquet)
     }
 
     /// The number of columns that have a name.
@@ -89,9 +109,45 @@ impl FileLayout {
             && sorted_cells(row) == self.sorted_cells
     }
 
-    /// The first rows of data.
-    pub(super) fn sample(&self, start: &[u8], rows: usize) -> Vec<Record> {
-        rows_from(start, self.separator, self.leading_rows()).take(rows).collect()
+    /// Whether the file has no text at all.
+    pub(super) fn is_empty(&self) -> bool {
+        self.names.is_empty() && self.kind != FileKind::Libsvm
+    }
+
+    /// The rows of data of the file at `path`, without any check. They end at an error, which reading them reports.
+    pub(super) fn sample<'a>(&self, path: &'a Path) -> impl Iterator<Item = Record> + use<'a> {
+        let mut records = Records::of_data(path, self).ok();
+        let next = move || {
+            let mut record = Record::default();
+            records.as_mut()?.read(path, &mut record).ok()?.then_some(record)
+        };
+        std::iter::from_fn(next).filter(|row| !is_blank(row))
+    }
+
+    /// The first row below any title, whether or not it is a header, with its line.
+    pub(super) fn first_row(&self, path: &Path) -> Result<Option<(Vec<String>, u64)>, DataError> {
+        if self.is_parquet {
+            return Ok(Some((self.names.clone(), 0)));
+        }
+        let (mut records, mut row) = (Records::of_data(path, &self.with_header(None))?, Record::default());
+        while records.read(path, &mut row)? {
+            if !is_blank(&row) {
+                return Ok(Some((
+                    row.iter().map(|cell| decode(cell).into_owned()).collect(),
+                    records.line(),
+                )));
+            }
+        }
+        Ok(None)
+    }
+
+    /// This layout with another verdict on its first row, whose cells are given if it is a header.
+    pub(super) fn with_header(&self, header: Option<&[String]>) -> Self {
+        let mut sorted_cells =
+            Vec::from_iter(header.into_iter().flatten().filter(|cell| !cell.is_empty()).cloned());
+        sorted_cells.sort_unstable();
+        let kind = if header.is_some() { FileKind::Header } else { FileKind::Headerless };
+        Self { kind, sorted_cells, ..self.clone() }
     }
 
     fn new(start: &[u8], separator: Separator, preamble_rows: usize, kind: FileKind) -> Self {
@@ -103,7 +159,15 @@ impl FileLayout {
             _ => format!("column {}", position + 1),
         });
         let sorted_cells = if kind == FileKind::Header { sorted_cells(&first) } else { Vec::new() };
-        Self { kind, separator, preamble_rows, names: names.collect(), sorted_cells }
+        Self {
+            kind,
+            separator,
+            preamble_rows,
+            names: names.collect(),
+            sorted_cells,
+            is_parquet: false,
+            nested: Vec::new(),
+        }
     }
 
     /// Finds the header that has a column.
@@ -234,7 +298,7 @@ fn width(names: &[String]) -> usize {
 }
 
 /// Whether a cell is a number, or `None` if it is missing.
-fn is_number(cell: &[u8]) -> Option<bool> {
+pub(super) fn is_number(cell: &[u8]) -> Option<bool> {
     match NumberParser::new(DecimalSeparator::Point).parse(cell, 0) {
         Err(CellError::Missing) => None,
         read => Some(read != Err(CellError::NotNumeric)),

@@ -1,9 +1,10 @@
 //! Loads a run's examples from files, partitions them among clients, and streams them to workers in a seeded
 //! order.
 //!
-//! `Data` holds a training and a test `Dataset`, read from IDX or CSV files. The `partition` module assigns
+//! `Data` holds a training and a test `Dataset`, read from IDX files or tables. The `partition` module assigns
 //! training examples to clients, `ExampleStream` selects the examples for each step, and `BatchBuffer`
-//! gathers them for the model. The `hashed` module streams examples instead of loading them.
+//! gathers them for the model. The `hashed` module streams examples instead of loading them, and
+//! `ratings` loads those of the recommender. All three find their files with `TextFiles`, and read them with `rows`.
 //!
 //! A `Dataset` is never empty, all of its examples have the same number of features, and every label is below
 //! its number of classes. Example indices fit in `u32`.
@@ -16,6 +17,7 @@ mod encoding;
 mod error;
 mod evaluate;
 mod files;
+mod foreign;
 pub mod hashed;
 mod idx;
 mod inference;
@@ -24,13 +26,16 @@ mod names;
 mod numbers;
 mod one_hot;
 mod overview;
+mod parquet;
 pub mod partition;
 mod partitioned;
+mod pipe;
 mod planned;
 mod preload;
 pub mod ratings;
 mod record;
 mod record_reader;
+mod records;
 mod rows;
 mod scaling;
 mod site;
@@ -61,9 +66,10 @@ use one_hot::OneHot;
 pub use overview::{Overview, select_columns};
 pub use partition::{FeatureNoise, partition_iid};
 pub use partitioned::PartitionedDataset;
+pub use pipe::{is_pipe, save_pipe};
 pub use planned::{
-    infer_columns, infer_table, load_for_plan, load_test_examples, load_unlabeled, load_unlabeled_with_ids,
-    partition_for_plan, partition_for_worker,
+    infer_columns, infer_parts, infer_table, load_for_plan, load_test_examples, load_unlabeled,
+    load_unlabeled_with_ids, partition_for_plan, partition_for_worker,
 };
 pub use preload::{Preload, load_with_preload};
 pub use scaling::Scaling;
@@ -86,7 +92,7 @@ pub const FEATURES_MAX: u64 = 1 << 20;
 pub const CLASSES_MAX: usize = 65_536;
 /// The maximum number of distinct values in the column that identifies each example's client.
 pub const GROUPS_MAX: usize = 1 << 20;
-/// The maximum size of a decompressed file, and of the training or test features in memory (16 GiB).
+/// The maximum size of a decompressed IDX file, and of the training or test features in memory (16 GiB).
 pub const BYTES_MAX: u64 = 1 << 34;
 /// The default name of the label column in a CSV file.
 pub const LABEL_COLUMN: &str = "label";
@@ -135,6 +141,8 @@ pub struct Dataset {
     groups: Option<Groups>,
     /// Messages about suspicious contents of the source file, such as unknown categories.
     warnings: Vec<String>,
+    /// The number of missing cells of the source file that have been filled in.
+    filled_cells: u64,
 }
 
 impl Dataset {
@@ -157,7 +165,16 @@ impl Dataset {
             "labels are below the number of classes"
         );
         let feature_count = features.len() / labels.len();
-        Self { features, labels, feature_count, one_hot: None, classes, groups: None, warnings: Vec::new() }
+        Self {
+            features,
+            labels,
+            feature_count,
+            one_hot: None,
+            classes,
+            groups: None,
+            warnings: Vec::new(),
+            filled_cells: 0,
+        }
     }
 
     /// Attaches a grouping to the examples.
@@ -181,6 +198,11 @@ impl Dataset {
     /// node.
     pub fn warnings(&self) -> &[String] {
         &self.warnings
+    }
+
+    /// The number of missing cells in the file, each of which has been replaced by its column's mean.
+    pub fn filled_cells(&self) -> u64 {
+        self.filled_cells
     }
 
     /// Number of examples.
@@ -322,7 +344,7 @@ impl Data {
 ///   name) and for testing (`t10k` or `test`), such as `train-images-idx3-ubyte.gz` or
 ///   `emnist-digits-test-labels-idx1-ubyte`.
 /// - A directory with `train.csv` and `test.csv`, optionally gzipped.
-/// - A single CSV file, of which one example in six is held out for testing. The test set is the first sixth
+/// - A single file, or a directory of part files, of which one example in six is held out for testing. The test set is the first sixth
 ///   of a permutation that depends only on the number of examples. Both sets keep the order of the file.
 ///
 /// CSV files have a header row. All columns except the label are numeric and are used without scaling. Labels
@@ -356,14 +378,14 @@ pub fn load_with_columns(
             carried: None,
             schema: &Schema::default(),
             merges_numeric_labels: true,
+            skips_missing_labels: true,
         },
     )
 }
 
-/// Whether the path is a text file or a directory of them, as opposed to IDX data.
+/// Whether the path is a table or a directory of them, as opposed to IDX data.
 pub fn is_table(path: &Path) -> bool {
-    path.is_file()
-        || matches!(table::find_split_file(path, "train"), Ok(Some(_)))
+    matches!(files::find_split_file(path, "train"), Ok(Some(_)))
         || matches!(TextFiles::find(path, None), Ok(Some(_)))
 }
 
@@ -380,55 +402,37 @@ struct ColumnOptions<'a> {
     schema: &'a Schema,
     /// Whether numbers that are written in different ways, such as 0 and 0.0, are the same label.
     merges_numeric_labels: bool,
+    /// Whether a label such as `NA` is missing, unless it is a known class. An empty one always is.
+    skips_missing_labels: bool,
 }
 
 fn load_with_options(path: &Path, columns: ColumnOptions<'_>) -> Result<Data, DataError> {
-    let is_file = match std::fs::metadata(path) {
-        Ok(metadata) => !metadata.is_dir(),
-        Err(_) if built_in::exists(path) => false,
-        Err(source) => return Err(DataError::NoSuchPath { path: path.to_owned(), source }),
-    };
-    let (train, test, names) = if let Some(test) = &columns.schema.test_path {
-        let files = TextFiles::find(path, Some(test.as_ref()))?.unwrap_or_default();
-        let ([train], [test]) = (&files.train[..], &files.test[..]) else {
-            let problem =
-                "with this model, `--test-data` requires one CSV file for training and one for testing";
-            return Err(DataError::invalid(path, None, problem, "remove the flag, or pass two files"));
-        };
-        table::load_train_and_test(train, test, columns)?
-    } else if is_file {
-        table::load_with_holdout(path, columns)?
-    } else if let Some(files) = idx::find(path)? {
-        if let Some(column) = columns.group {
-            return Err(DataError::NoColumns { folder: path.to_owned(), column: column.to_owned() });
-        }
-        return idx::load(&files, path)?.with_schema_classes(columns.schema);
-    } else {
-        match (table::find_split_file(path, "train")?, table::find_split_file(path, "test")?) {
-            (Some(train), Some(test)) => table::load_train_and_test(&train, &test, columns)?,
-            (Some(_), None) => return Err(DataError::missing("test.csv", path)),
-            (None, Some(_)) => return Err(DataError::missing("train.csv", path)),
-            (None, None) => return Err(no_data_error(path)),
-        }
+    if let (Err(source), false) = (std::fs::metadata(path), built_in::exists(path)) {
+        return Err(DataError::NoSuchPath { path: path.to_owned(), source });
+    }
+    let test_path = columns.schema.test_path.as_deref().map(Path::new);
+    let (train, test, names) = match TextFiles::find(path, test_path)? {
+        Some(files) if files.test.is_empty() => table::load_with_holdout(&files.train, columns)?,
+        Some(files) => table::load_train_and_test(&files.train, &files.test, columns)?,
+        None => return load_images(path, columns),
     };
     Ok(Data { train, test, source: path.to_owned(), names })
 }
 
-fn no_data_error(directory: &Path) -> DataError {
-    if let Ok(Some(_)) = TextFiles::find(directory, None) {
-        let hint = "pass one file, or train `--model logistic` or `fm:FACTORS` on all parts";
-        return DataError::invalid(
+fn load_images(directory: &Path, columns: ColumnOptions<'_>) -> Result<Data, DataError> {
+    let files = idx::find(directory)?.ok_or_else(|| files::no_data_error(directory))?;
+    if let Some(column) = columns.group {
+        return Err(DataError::NoColumns { folder: directory.to_owned(), column: column.to_owned() });
+    }
+    if columns.schema.test_path.is_some() {
+        return Err(DataError::invalid(
             directory,
             None,
-            "this model needs a directory with train.csv and test.csv",
-            hint,
-        );
+            "`--test-data` cannot be used with IDX files",
+            "remove the flag",
+        ));
     }
-    let path = directory.to_owned();
-    match idx::file_names(directory).is_ok_and(|names| names.iter().any(|name| name.ends_with(".parquet"))) {
-        true => DataError::Parquet { path },
-        false => DataError::NothingFound { folder: path },
-    }
+    idx::load(&files, directory)?.with_schema_classes(columns.schema)
 }
 
 #[cfg(test)]

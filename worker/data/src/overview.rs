@@ -7,8 +7,7 @@ use super::DataError;
 use super::layout::{FileKind, FileLayout};
 use super::names::NameIndex;
 use super::record::Record;
-use super::source::FileSource;
-use super::text::{NormalizedText, decode};
+use super::text::decode;
 
 /// Names that suggest a label, although too weakly to choose the column without asking.
 const LIKELY_LABELS: &str =
@@ -34,27 +33,25 @@ impl Overview {
     /// # Errors
     /// If the file is unreadable or empty.
     pub fn read(file: &Path, label: &str) -> Result<Self, DataError> {
-        let mut text = NormalizedText::open(file, FileSource::open(file)?)?;
-        let (plain, named) =
-            (FileLayout::detect(&mut text, None)?, FileLayout::detect(&mut text, Some(label))?);
+        let (plain, named) = (FileLayout::read(file, None)?, FileLayout::read(file, Some(label))?);
         if named.kind == FileKind::Libsvm {
             return Ok(Self { kind: named.kind, columns: Vec::new(), label: Ok(0) });
         }
         // In a file without a header, a position or a class may equal a cell of the first row.
         let is_value = NameIndex::new(&named.names).find(label).is_some_and(|column| {
-            let repeats = |row: &&Record| {
+            let repeats = |row: &Record| {
                 row.get(column).is_some_and(|cell| decode(cell) == label) && !named.is_repeated_by(row)
             };
-            named.sample(text.prefix(), SAMPLE_ROWS).iter().filter(repeats).count() > 1
-                && plain.kind == FileKind::Headerless
+            plain.kind == FileKind::Headerless
                 && !label.eq_ignore_ascii_case(super::LABEL_COLUMN)
+                && named.sample(file).take(SAMPLE_ROWS).filter(repeats).count() > 1
         });
         let layout = if is_value || position(label, plain.names.len()).is_some() { plain } else { named };
         if layout.width() == 0 {
             return Err(DataError::Empty { file: file.to_owned(), what: "header row" });
         }
         let found = NameIndex::new(&layout.names).find(label).or_else(|| position(label, layout.names.len()));
-        let likely = || likely_label(&layout, label, &layout.sample(text.prefix(), SAMPLE_ROWS));
+        let likely = || likely_label(&layout, label, &Vec::from_iter(layout.sample(file).take(SAMPLE_ROWS)));
         Ok(Self { kind: layout.kind, label: found.ok_or_else(likely), columns: layout.names })
     }
 }

@@ -1,13 +1,15 @@
 //! Loads and partitions a run's data according to its plan, identically in every process.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use windlass_common::ids::WorkerId;
 use windlass_common::plan::{Partition, Plan};
 
 use super::inference::{Extent, Inference, InferredColumn, infer};
 use super::partition::{ClientPartitions, DataPartitionError, hold_out, partition_dataset};
-use super::{ColumnOptions, Data, DataError, Dataset, PartitionedDataset, idx, load_with_options, table};
+use super::{
+    ColumnOptions, Data, DataError, Dataset, PartitionedDataset, TextFiles, idx, load_with_options, table,
+};
 
 impl<'a> ColumnOptions<'a> {
     pub(super) fn from_plan(plan: &'a Plan) -> Self {
@@ -18,6 +20,8 @@ impl<'a> ColumnOptions<'a> {
             schema: &plan.data.schema,
             // In plan formats up to 2, the labels `0` and `0.0` are different classes.
             merges_numeric_labels: plan.format > 2,
+            // Up to format 12, `NA` is a class.
+            skips_missing_labels: plan.format > 12,
         }
     }
 }
@@ -33,14 +37,14 @@ pub fn load_for_plan(plan: &Plan, path: &Path) -> Result<Data, DataError> {
     apply_validation_split(load_with_options(path, ColumnOptions::from_plan(plan))?, plan.data.validation)
 }
 
-/// Infers the types of the feature columns from a CSV file, or from `train.csv` in a directory. Columns for which
+/// Infers the types of the feature columns from a file, or from the training files in a directory. Columns for which
 /// the plan lists categories are omitted.
 ///
 /// # Errors
 /// If the file is malformed, or lacks a column that the plan names.
 pub fn infer_columns(plan: &Plan, path: &Path) -> Result<Vec<InferredColumn>, DataError> {
-    let train = if path.is_dir() { table::find_split_file(path, "train")? } else { None };
-    Ok(infer_table(plan, train.as_deref().unwrap_or(path), Extent::Whole)?.columns)
+    let files = TextFiles::find(path, None)?.map_or_else(|| vec![path.to_owned()], |files| files.train);
+    Ok(infer_parts(plan, &files, Extent::Whole)?.columns)
 }
 
 /// Like [`infer_columns`], for the start or the whole of one file, and including its label.
@@ -48,28 +52,32 @@ pub fn infer_columns(plan: &Plan, path: &Path) -> Result<Vec<InferredColumn>, Da
 /// # Errors
 /// In the same cases as [`infer_columns`].
 pub fn infer_table(plan: &Plan, file: &Path, extent: Extent) -> Result<Inference, DataError> {
-    infer(file, ColumnOptions::from_plan(plan), extent)
+    infer_parts(plan, &[file.to_owned()], extent)
 }
 
-/// Loads evaluation examples for a model whose plan lists its classes. `path` is either a CSV file, which is
+/// Like [`infer_table`], for the rows of several files.
+///
+/// # Errors
+/// In the same cases as [`infer_columns`].
+pub fn infer_parts(plan: &Plan, files: &[PathBuf], extent: Extent) -> Result<Inference, DataError> {
+    infer(files, ColumnOptions::from_plan(plan), extent)
+}
+
+/// Loads evaluation examples for a model whose plan lists its classes. `path` is either a table, which is
 /// loaded in full, or a directory, which only needs to contain the test set.
 ///
 /// # Errors
 /// In the same cases as [`load_for_plan`].
 pub fn load_test_examples(plan: &Plan, path: &Path) -> Result<Dataset, DataError> {
-    if path.is_file() {
-        return table::load_all(path, ColumnOptions::from_plan(plan));
-    }
-    if let Some(examples) = idx::load_test(path, plan.data.schema.classes.len())? {
+    if path.is_dir()
+        && let Some(examples) = idx::load_test(path, plan.data.schema.classes.len())?
+    {
         return Ok(examples);
     }
-    match table::find_split_file(path, "test")? {
-        Some(file) => table::load_all(&file, ColumnOptions::from_plan(plan)),
-        None => Err(DataError::missing("test.csv", path)),
-    }
+    table::load_all(&TextFiles::of_test(path)?, ColumnOptions::from_plan(plan))
 }
 
-/// Loads the rows of a CSV file for prediction, in file order. The file needs no labels, and may have extra
+/// Loads the rows of a file or of a directory for prediction, in order. They need no labels, and may have extra
 /// columns.
 ///
 /// # Errors
@@ -87,7 +95,10 @@ pub fn load_unlabeled_with_ids(
     file: &Path,
     id_column: Option<&str>,
 ) -> Result<(Dataset, Vec<String>), DataError> {
-    table::load_features(file, ColumnOptions { carried: id_column, ..ColumnOptions::from_plan(plan) })
+    table::load_features(
+        &TextFiles::of_test(file)?,
+        ColumnOptions { carried: id_column, ..ColumnOptions::from_plan(plan) },
+    )
 }
 
 /// Replaces the test set with `validation` held-out training examples, unless `validation` is 0.

@@ -12,6 +12,18 @@ pub(super) struct Record {
     ends: Vec<usize>,
     /// The number of line breaks within cells.
     line_breaks: usize,
+    pub(super) quoting: Quoting,
+}
+
+/// How well the cells that span several lines are quoted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Quoting {
+    #[default]
+    Valid,
+    /// Text follows the closing quote of a cell, which may therefore be the opening quote of a later one.
+    Doubtful,
+    /// The text ends within a cell.
+    Unclosed,
 }
 
 impl Record {
@@ -39,7 +51,7 @@ impl Record {
     pub(super) fn clear(&mut self) {
         self.bytes.clear();
         self.ends.clear();
-        self.line_breaks = 0;
+        (self.line_breaks, self.quoting) = (0, Quoting::Valid);
     }
 
     pub(super) fn push(&mut self, cell: &[u8]) {

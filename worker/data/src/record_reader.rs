@@ -5,10 +5,12 @@ use std::io::{self, BufRead, BufReader, Read};
 use csv_core::ReadFieldResult;
 use memchr::memchr;
 
-use super::record::Record;
+use super::record::{Quoting, Record};
 use super::text::decode;
 
 const BUFFER_BYTES: usize = 1 << 16;
+/// The limit on a line or a cell, which an unclosed quote would otherwise extend over the rest of a large file.
+const LINE_BYTES_MAX: usize = 1 << 28;
 
 /// What separates the cells of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,6 +80,7 @@ impl<R: Read> RecordReader<R> {
             let length = memchr(b'\n', buffered).map_or(buffered.len(), |end| end + 1);
             self.line.extend_from_slice(&buffered[..length]);
             self.text.consume(length);
+            check_length(&self.line, self.lines + 1)?;
         }
         (self.bytes, self.lines) = (self.bytes + self.line.len() as u64, self.lines + 1);
         // A line may begin with the rest of a line ending, or with the byte order mark of a file.
@@ -105,7 +108,15 @@ impl<R: Read> RecordReader<R> {
             let (result, read, written) = parser.read_field(&self.line[position..], &mut piece);
             position += read;
             cell.extend_from_slice(&piece[..written]);
+            check_length(&cell, self.first_line)?;
             if let ReadFieldResult::Field { .. } = result {
+                match self.line[..position] {
+                    _ if !cell.contains(&b'\n') => {}
+                    [] => record.quoting = Quoting::Unclosed,
+                    // The last byte is the separator or the line break.
+                    [.., b'"', _] => {}
+                    _ => record.quoting = Quoting::Doubtful,
+                }
                 record.push(&cell);
                 cell.clear();
             }
@@ -131,15 +142,26 @@ pub(super) fn is_blank(row: &Record) -> bool {
     row.iter().all(|cell| cell.trim_ascii().is_empty())
 }
 
-/// Whether an unclosed quote has swallowed the following rows, up to the end of the file or another stray
-/// quote. A cell may contain line breaks, unless it also contains enough separators for a whole row.
+/// Whether a stray quote has swallowed the following rows, up to the end of the file or another stray quote. A cell
+/// that is quoted correctly may contain anything.
 pub(super) fn has_open_quote(row: &Record, separator: Separator, columns: usize) -> bool {
     let holds_a_row = |cell: &[u8]| {
         cell.contains(&b'\n') && cell.split(|&byte| byte == separator.byte()).count() >= columns
     };
-    // A quote that is never closed also swallows the file's final line break.
-    row.line_breaks() > 0
-        && (row.as_slice().ends_with(b"\n") || row.len() < columns || row.iter().any(holds_a_row))
+    match row.quoting {
+        Quoting::Unclosed => true,
+        Quoting::Doubtful if row.iter().any(holds_a_row) => true,
+        _ => row.line_breaks() > 0 && row.len() < columns,
+    }
+}
+
+fn check_length(text: &[u8], line: u64) -> io::Result<()> {
+    match text.len() {
+        ..=LINE_BYTES_MAX => Ok(()),
+        _ => {
+            Err(io::Error::other(format!("line {line} has more than 256 MiB, or a quote that is not closed")))
+        }
+    }
 }
 
 fn unquoted(cell: &str) -> &[u8] {

@@ -6,7 +6,9 @@ use windlass_common::plan::Plan;
 use windlass_common::wire::Moments;
 
 use super::names::NameIndex;
-use super::{DataError, Overview, load_for_plan, load_test_examples, preview_names, select_columns, table};
+use super::{
+    DataError, Overview, TextFiles, load_for_plan, load_test_examples, preview_names, select_columns,
+};
 
 /// How a site reads its data, and what it reveals about them. The default changes nothing.
 #[derive(Clone, Debug, Default)]
@@ -82,11 +84,11 @@ impl SiteDataOptions {
         if self.dropped.is_empty() && !self.fills_missing {
             return Ok(local);
         }
-        let (schema, part) = (&mut local.data.schema, if self.validates_only { "test" } else { "train" });
-        let file = match path.is_dir() {
-            true => table::find_split_file(path, part)?,
-            false => Some(path.to_owned()),
+        let files = match self.validates_only {
+            true => TextFiles::of_test(path).ok(),
+            false => TextFiles::find(path, None)?.map(|files| files.train),
         };
+        let (schema, file) = (&mut local.data.schema, files.into_iter().flatten().next());
         let Some(file) = file.filter(|_| !schema.features.is_empty()) else {
             let problem = "`--missing` and `--drop-column` require CSV data";
             return Err(DataError::invalid(path, None, problem, "check the path, or remove the flags"));

@@ -1,12 +1,12 @@
-//! Opens files that may be compressed with gzip, and limits the number of bytes read from them.
+//! Opens files that may be compressed with gzip.
 
-use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
 use std::path::Path;
 
 use flate2::bufread::MultiGzDecoder;
 
-use super::{BYTES_MAX, DataError, built_in};
+use super::pipe::SharedFile;
+use super::{DataError, built_in};
 
 /// The first bytes of a gzip file.
 pub(super) const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
@@ -35,9 +35,9 @@ impl<'a> FileSource<'a> {
         if let Some(content) = built_in::content(file) {
             return Self::new(file, content, content.len() as u64);
         }
-        let read_error = |source| DataError::Read { file: file.to_owned(), source };
-        let opened = File::open(file).map_err(read_error)?;
-        let length = opened.metadata().map_err(read_error)?.len();
+        let opened =
+            SharedFile::open(file).map_err(|source| DataError::Read { file: file.to_owned(), source })?;
+        let length = opened.bytes;
         Self::new(file, BufReader::with_capacity(1 << 16, opened), length)
     }
 
@@ -78,44 +78,11 @@ impl<'a> FileSource<'a> {
         };
         Ok(())
     }
-
-    /// Converts the source into a reader that fails if the contents exceed `BYTES_MAX` bytes.
-    pub(super) fn into_reader(self) -> Box<dyn Read + 'a> {
-        let reader: Box<dyn Read + 'a> = match self.content {
-            SourceReader::Plain(reader) => Box::new(reader),
-            SourceReader::Gzip(reader) => reader,
-        };
-        Box::new(LimitedReader { reader, remaining_bytes: BYTES_MAX })
-    }
-}
-
-/// A reader that fails with `FileTooLarge` once its input exceeds a byte limit.
-struct LimitedReader<R> {
-    reader: R,
-    remaining_bytes: u64,
-}
-
-impl<R: Read> Read for LimitedReader<R> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let read = self.reader.read(buffer)?;
-        self.remaining_bytes =
-            self.remaining_bytes.checked_sub(read as u64).ok_or(io::ErrorKind::FileTooLarge)?;
-        Ok(read)
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_reader_fails_beyond_its_limit() {
-        let mut at_the_limit = LimitedReader { reader: &[7; 10][..], remaining_bytes: 10 };
-        assert_eq!(at_the_limit.read_to_end(&mut Vec::new()).unwrap(), 10);
-        let mut beyond = LimitedReader { reader: &[7; 11][..], remaining_bytes: 10 };
-        let error = beyond.read_to_end(&mut Vec::new()).unwrap_err();
-        assert_eq!(error.kind(), io::ErrorKind::FileTooLarge);
-    }
 
     #[test]
     fn allocation_is_bounded_by_file_size() {

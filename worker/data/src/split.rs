@@ -42,6 +42,11 @@ impl Dataset {
             ..Self::new(features, labels, self.classes)
         }
     }
+
+    /// Takes over what there is to report about the files of the dataset that this one is a part of.
+    pub(super) fn with_remarks_of(self, whole: &Self) -> Self {
+        Self { warnings: whole.warnings.clone(), filled_cells: whole.filled_cells, ..self }
+    }
 }
 
 impl Groups {
@@ -86,7 +91,7 @@ impl Data {
         let (held, rest) = hold_out(found as u32, examples as usize);
         let mut test = self.train.subset(&held);
         test.groups = None;
-        let train = Dataset { warnings: self.train.warnings.clone(), ..self.train.subset(&rest) };
+        let train = self.train.subset(&rest).with_remarks_of(&self.train);
         Ok(Self { train, test, ..self })
     }
 }

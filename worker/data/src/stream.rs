@@ -42,10 +42,13 @@ impl ExampleStream {
     /// The result depends only on these arguments and those of the constructor, not on earlier calls. A batch
     /// may extend into the next epoch, or span several epochs.
     pub fn batch(&mut self, step: u64, batch: usize, out: &mut Vec<u32>) {
+        self.read(u128::from(step) * batch as u128, batch, out);
+    }
+
+    /// Overwrites `out` with `batch` example indices from a position on. Epoch numbers wrap around at 2^64.
+    pub(crate) fn read(&mut self, mut position: u128, batch: usize, out: &mut Vec<u32>) {
         out.clear();
         let epoch_len = self.examples.len() as u128;
-        // The product cannot overflow 128 bits. Epoch numbers wrap around at 2^64.
-        let mut position = u128::from(step) * batch as u128;
         while out.len() < batch {
             let start = (position % epoch_len) as usize;
             self.shuffle_for_epoch((position / epoch_len) as u64);

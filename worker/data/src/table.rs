@@ -1,26 +1,23 @@
-//! Reads examples from CSV files into memory.
+//! Reads examples from tables into memory.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
 use windlass_common::plan::{DecimalSeparator, Schema};
 
-use super::columns::{
-    ColumnRole, ExpectedSchema, FileRole, assign_roles, detect_table, find_carried, preview_names,
-};
+use super::columns::{ColumnRole, ExpectedSchema, FileRole, TableFormat, find_carried, preview_names};
 use super::dictionary::{DictionaryColumn, DictionaryEntry, DictionaryError};
 use super::encoding::ColumnEncoder;
 use super::names::{NameIndex, simplified};
 use super::numbers::{CellError, NumberParser};
 use super::one_hot::{OneHot, input_rows};
 use super::record_reader::is_blank;
-use super::rows::for_each_row;
-use super::source::FileSource;
+use super::rows::{RowReader, Unlabeled};
 use super::split::hold_out;
-use super::text::{NormalizedText, decode};
+use super::text::decode;
 use super::{
     BYTES_MAX, CLASSES_MAX, ColumnOptions, DataError, DataNames, Dataset, EXAMPLES_MAX, FEATURES_MAX,
-    Features, GROUPS_MAX, Groups,
+    Features,
 };
 
 /// Without a test file, one example in this many is held out for testing. MNIST has the same ratio.
@@ -28,18 +25,10 @@ const TEST_ONE_IN: usize = 6;
 /// The maximum number of characters of a cell that an error message quotes.
 const QUOTED_CHARS_MAX: usize = 40;
 
-/// Finds the CSV or TSV file of a split in `directory`, if there is one. `part` is `train` or `test`.
-pub(super) fn find_split_file(directory: &Path, part: &str) -> Result<Option<PathBuf>, DataError> {
-    let names = super::idx::file_names(directory)?;
-    let fits = |ending: &str| names.iter().find(|name| name.to_lowercase() == format!("{part}{ending}"));
-    let endings = [".csv", ".csv.gz", ".tsv", ".tsv.gz"];
-    Ok(endings.into_iter().find_map(fits).map(|name| directory.join(name)))
-}
-
-/// Loads training and test examples from two files with the same columns.
+/// Loads training and test examples from files with the same columns.
 pub(super) fn load_train_and_test(
-    train: &Path,
-    test: &Path,
+    train: &[PathBuf],
+    test: &[PathBuf],
     columns: ColumnOptions<'_>,
 ) -> Result<(Dataset, Dataset, DataNames), DataError> {
     let from_plan = ExpectedSchema::from_schema_if_named(columns.schema);
@@ -57,42 +46,42 @@ pub(super) fn load_train_and_test(
     Ok((train.into_dataset(wanted)?, test.into_dataset(wanted)?, names))
 }
 
-/// Loads one file and holds out a sixth of its examples, but at least one, as the test set.
+/// Loads files and holds out a sixth of their examples, but at least one, as the test set.
 pub(super) fn load_with_holdout(
-    file: &Path,
+    files: &[PathBuf],
     columns: ColumnOptions<'_>,
 ) -> Result<(Dataset, Dataset, DataNames), DataError> {
     let from_plan = ExpectedSchema::from_schema_if_named(columns.schema);
     let table =
-        CsvTable::open(file, columns, FileRole { has_owners: true, has_labels: true, expected: from_plan })?;
+        CsvTable::open(files, columns, FileRole { has_owners: true, has_labels: true, expected: from_plan })?;
     let examples = table.labels.row_codes.len();
     if examples < 2 {
-        return Err(DataError::TooFewToHoldOut { file: file.to_owned() });
+        return Err(DataError::TooFewToHoldOut { file: table.file });
     }
     let names = table.names(columns.schema);
     let whole = table.into_dataset(ExpectedSchema::from_names(&names))?;
     let (held, rest) = hold_out(examples as u32, (examples / TEST_ONE_IN).max(1));
     let mut test = whole.subset(&held);
     test.groups = None;
-    Ok((Dataset { warnings: whole.warnings.clone(), ..whole.subset(&rest) }, test, names))
+    Ok((whole.subset(&rest).with_remarks_of(&whole), test, names))
 }
 
-/// Loads all examples of one file, using the classes and features that the schema lists.
-pub(super) fn load_all(file: &Path, columns: ColumnOptions<'_>) -> Result<Dataset, DataError> {
+/// Loads all examples of some files, using the classes and features that the schema lists.
+pub(super) fn load_all(files: &[PathBuf], columns: ColumnOptions<'_>) -> Result<Dataset, DataError> {
     let wanted = ExpectedSchema::from_schema(columns.schema);
-    CsvTable::open(file, columns, FileRole { has_owners: false, has_labels: true, expected: Some(wanted) })?
+    CsvTable::open(files, columns, FileRole { has_owners: false, has_labels: true, expected: Some(wanted) })?
         .into_dataset(wanted)
 }
 
-/// Loads only the features of a file, which needs no label column. Every example gets class 0. Also returns
+/// Loads only the features of some files, which need no label column. Every example gets class 0. Also returns
 /// the cells of the column that is carried along.
 pub(super) fn load_features(
-    file: &Path,
+    files: &[PathBuf],
     columns: ColumnOptions<'_>,
 ) -> Result<(Dataset, Vec<String>), DataError> {
     let wanted = ExpectedSchema::from_schema(columns.schema);
     let role = FileRole { has_owners: false, has_labels: false, expected: Some(wanted) };
-    let mut table = CsvTable::open(file, columns, role)?;
+    let mut table = CsvTable::open(files, columns, role)?;
     table.fill_missing(wanted.fill_values);
     let dataset = Dataset::new(Features::Floats(table.values), table.labels.row_codes, wanted.classes.len());
     Ok((
@@ -101,9 +90,10 @@ pub(super) fn load_features(
     ))
 }
 
-/// The parsed contents of a CSV file.
-#[derive(Debug)]
+/// The parsed contents of one or more files.
+#[derive(Debug, Default)]
 struct CsvTable {
+    /// The first file.
     file: PathBuf,
     /// The names of the feature columns.
     feature_names: Vec<String>,
@@ -111,6 +101,7 @@ struct CsvTable {
     width: usize,
     /// Messages about suspicious contents, such as unknown categories or skipped rows.
     warnings: Vec<String>,
+    unlabeled: Unlabeled,
     /// One number for each feature column, row by row.
     values: Vec<f32>,
     one_hot: Option<OneHot>,
@@ -138,22 +129,75 @@ impl From<DataError> for ReadFailure {
 }
 
 impl CsvTable {
-    fn open(file: &Path, columns: ColumnOptions<'_>, role: FileRole<'_>) -> Result<Self, DataError> {
-        Self::read(file, || FileSource::open(file), columns, role)
+    /// Reads all files, whose columns are matched to those of the first.
+    fn open(files: &[PathBuf], columns: ColumnOptions<'_>, role: FileRole<'_>) -> Result<Self, DataError> {
+        let (mut whole, origin) = (None::<Self>, files[0].display().to_string());
+        for file in files {
+            let expected = whole.as_ref().map(|whole| {
+                let first = role.expected.unwrap_or(ExpectedSchema {
+                    origin: &origin,
+                    ..ExpectedSchema::from_schema(columns.schema)
+                });
+                ExpectedSchema {
+                    features: &whole.feature_names,
+                    decimal: first.decimal.or(whole.decimal),
+                    ..first
+                }
+            });
+            let role = FileRole { expected: expected.or(role.expected), ..role };
+            let Some(format) = TableFormat::read(file, columns, role)? else { continue };
+            let part = Self::read(&format, columns, role, files.len() == 1)?;
+            match &mut whole {
+                Some(whole) => whole.append(part)?,
+                None => whole = Some(part),
+            }
+        }
+        let mut table =
+            whole.ok_or_else(|| DataError::Empty { file: files[0].clone(), what: "header row" })?;
+        if table.labels.row_codes.is_empty() {
+            return Err(table.unlabeled.no_examples(&files[0]));
+        }
+        if role.has_labels {
+            table.dictionaries().for_each(|column| column.merge_equivalent(None));
+        }
+        if table.labels.entries.len() > CLASSES_MAX {
+            let (found, limit) = (table.labels.entries.len() as u64, CLASSES_MAX as u64);
+            return Err(DataError::TooMany { file: table.file, what: "classes", found, limit });
+        }
+        let defines_classes = role.has_owners && columns.schema.classes.is_empty();
+        table.warnings.extend(defines_classes.then(|| find_suspicious_class(&table.labels)).flatten());
+        table.warnings.extend(table.unlabeled.warning());
+        Ok(table)
+    }
+
+    fn append(&mut self, part: Self) -> Result<(), DataError> {
+        self.values.extend(part.values);
+        self.carried.extend(part.carried);
+        self.warnings.extend(part.warnings);
+        self.unlabeled.add(&part.unlabeled);
+        self.labels.append(part.labels);
+        if let (Some((_, groups)), Some((_, more))) = (&mut self.groups, part.groups) {
+            groups.append(more);
+        }
+        self.decimal = self.decimal.or(part.decimal);
+        self.check_size()
     }
 
     /// Parses a file, and starts over if a number reveals that the assumed decimal separator was wrong.
-    fn read<'a>(
-        file: &'a Path,
-        open: impl Fn() -> Result<FileSource<'a>, DataError>,
+    fn read(
+        format: &TableFormat,
         columns: ColumnOptions<'_>,
         role: FileRole<'_>,
+        is_whole: bool,
     ) -> Result<Self, DataError> {
         let known = columns.schema.decimal.or(role.expected.and_then(|wanted| wanted.decimal));
+        let known = if format.rows.layout.is_parquet { Some(DecimalSeparator::Point) } else { known };
         let usual = known.unwrap_or(DecimalSeparator::Point);
-        let mut read = Self::read_with_decimal(file, open()?, columns, role, usual);
+        let attempt =
+            |decimal| Self::read_with_decimal(format, columns, role, is_whole, (decimal, known.is_some()));
+        let mut read = attempt(usual);
         if let Err(ReadFailure::WrongDecimalSeparator) = read {
-            read = Self::read_with_decimal(file, open()?, columns, role, usual.other());
+            read = attempt(usual.other());
         }
         read.map_err(|stop| match stop {
             ReadFailure::Error(error) => error,
@@ -164,117 +208,111 @@ impl CsvTable {
     }
 
     fn read_with_decimal(
-        file: &Path,
-        source: FileSource<'_>,
+        format: &TableFormat,
         columns: ColumnOptions<'_>,
         role: FileRole<'_>,
-        decimal: DecimalSeparator,
+        is_whole: bool,
+        (decimal, is_known): (DecimalSeparator, bool),
     ) -> Result<Self, ReadFailure> {
-        let mut text = NormalizedText::open(file, source)?;
-        let header = detect_table(file, &mut text, columns, role)?;
-        let carried = columns.carried.map(|flag| find_carried(file, &header.names, flag)).transpose()?;
-        let (places, features) = assign_roles(file, &header.names, columns, role)?;
-        let width = features.iter().map(|column| columns.schema.width(column)).sum();
-        let mut table = Self {
-            file: file.to_owned(),
-            feature_names: features.clone(),
-            width,
-            warnings: vec![],
-            values: vec![],
-            one_hot: OneHot::new(&features, columns.schema),
-            carried: vec![],
-            labels: DictionaryColumn::default(),
-            groups: columns
-                .group
-                .filter(|_| role.has_owners)
-                .map(|name| (name.to_owned(), DictionaryColumn::default())),
-            decimal: None,
-        };
-        let too_many = |what, found, limit| DataError::TooMany { file: file.to_owned(), what, found, limit };
-        if width as u64 > FEATURES_MAX {
-            return Err(too_many("columns", width as u64, FEATURES_MAX).into());
-        }
-
-        let mut encoders = ColumnEncoder::for_columns(&features, columns.schema);
-        let mut numbers = NumberParser::new(decimal);
+        let (file, layout, features) = (&format.rows.path, &format.rows.layout, &format.features);
+        let carried = columns.carried.map(|flag| find_carried(file, &layout.names, flag)).transpose()?;
+        let mut table = Self::new(file, features, columns, role)?;
+        let mut encoders = ColumnEncoder::for_columns(features, columns.schema);
+        let (mut reader, mut numbers) =
+            (RowReader::at_start(format.rows.clone())?, NumberParser::new(decimal));
         let accepts_blank = columns.schema.missing.is_some()
             || features.iter().all(|column| columns.schema.categories.contains_key(column));
         let (mut first_blank, mut first_header) = (None, None);
-        for_each_row::<ReadFailure>(file, text, (&header, &places), usize::MAX, |row, line| {
-            if !accepts_blank && is_blank(row) {
-                first_blank.get_or_insert(line);
-                return Ok(());
+        while reader.advance()? {
+            if !accepts_blank && is_blank(&reader.record) {
+                first_blank.get_or_insert(reader.line);
+                continue;
             }
             // Without categories, a repeated header fails to encode below.
-            if !columns.schema.categories.is_empty() && header.is_repeated_by(row) {
-                first_header.get_or_insert(line);
+            if !columns.schema.categories.is_empty() && reader.is_header() {
+                first_header.get_or_insert(reader.line);
             }
-            let examples = table.labels.row_codes.len() as u64 + 1;
-            if examples > EXAMPLES_MAX {
-                return Err(too_many("examples", examples, EXAMPLES_MAX).into());
-            }
-            if examples * features.len() as u64 * 4 > BYTES_MAX {
-                return Err(DataError::TooLarge { file: file.to_owned() }.into());
-            }
-            let start = table.values.len();
-            table.values.resize(start + features.len(), 0.0);
-            table
-                .carried
-                .extend(carried.map(|column| decode(row.get(column).unwrap_or_default()).into_owned()));
-            for ((cell, place), name) in row.iter().zip(&places).zip(&header.names) {
-                match *place {
-                    ColumnRole::Feature(feature) => {
-                        table.values[start + feature] = encoders[feature]
-                            .encode(cell, line, &mut numbers)
-                            .map_err(|cell_error| match header.is_repeated_by(row) {
-                                true => DataError::RepeatedHeader { file: file.to_owned(), line }.into(),
-                                false => cell_failure(file, cell_error, line, name, cell),
-                            })?
-                    }
-                    ColumnRole::Label => table.add_label(cell, line)?,
-                    ColumnRole::Group => table.add_group(cell, line)?,
-                    ColumnRole::Dropped | ColumnRole::Unused => {}
-                }
-            }
-            if !role.has_labels {
-                table.labels.row_codes.push(0);
-            }
-            Ok(())
-        })?;
-        let rows = table.labels.row_codes.len();
-        if rows == 0 {
-            return Err(DataError::Empty { file: file.to_owned(), what: "examples" }.into());
+            table.carried.extend(carried.map(|column| reader.cell(column)));
+            table.add_row(&reader, &format.roles, &mut encoders, &mut numbers)?;
         }
-        if role.has_owners {
+        let rows = table.labels.row_codes.len();
+        if role.has_owners && is_whole {
             encoders.iter().try_for_each(|encoder| encoder.check_any_known(file, rows))?;
         }
-        table.warnings = encoders.iter().filter_map(|encoder| encoder.warning(file, rows)).collect();
-        table.decimal = numbers.detected_decimal();
-        let is_known =
-            columns.schema.decimal.is_some() || role.expected.is_some_and(|wanted| wanted.decimal.is_some());
-        if let Some(seen) = numbers.ambiguous_cell(header.separator.byte()).filter(|_| !is_known) {
+        if let Some(seen) = numbers.ambiguous_cell(layout.separator.byte()).filter(|_| !is_known) {
             let (line, found) = (seen.line, quote(&seen.text));
-            return Err(DataError::Undecided { file: file.to_owned(), line, found }.into());
+            return Err(DataError::Undecided { file: file.clone(), line, found }.into());
         }
-        for words in
-            [Some(&mut table.labels), table.groups.as_mut().map(|(_, words)| words)].into_iter().flatten()
-        {
-            words.merge_equivalent(columns.merges_numeric_labels.then_some(decimal));
-        }
-        let skipped = first_blank.map(|line| (line, "empty rows get no prediction".to_owned()));
-        let repeated =
-            first_header.map(|line| (line, "this row equals the header, but is read as data".to_owned()));
-        let defines_classes = role.has_owners && columns.schema.classes.is_empty();
-        let accidental = defines_classes.then(|| find_suspicious_class(&table.labels)).flatten();
-        for (line, warning) in skipped.into_iter().chain(repeated.or(accidental)) {
-            table.warnings.push(format!("{} line {line}: {warning} [suspicious-data]", file.display()));
-        }
+        table
+            .dictionaries()
+            .for_each(|column| column.merge_equivalent(columns.merges_numeric_labels.then_some(decimal)));
+        (table.decimal, table.unlabeled) = (numbers.detected_decimal(), reader.unlabeled);
+        table.warnings = encoders.iter().filter_map(|encoder| encoder.warning(file, rows)).collect();
+        let skipped = first_blank.map(|line| suspicious(file, line, "empty rows get no prediction"));
+        let repeated = first_header
+            .map(|line| suspicious(file, line, "this row equals the header, but is read as data"));
+        table.warnings.extend(skipped.into_iter().chain(repeated));
         Ok(table)
+    }
+
+    /// A table without rows.
+    fn new(
+        file: &Path,
+        features: &[String],
+        columns: ColumnOptions<'_>,
+        role: FileRole<'_>,
+    ) -> Result<Self, DataError> {
+        let (file, width) =
+            (file.to_owned(), features.iter().map(|column| columns.schema.width(column)).sum());
+        if width as u64 > FEATURES_MAX {
+            return Err(DataError::TooMany {
+                file,
+                what: "columns",
+                found: width as u64,
+                limit: FEATURES_MAX,
+            });
+        }
+        let group = columns.group.filter(|_| role.has_owners);
+        Ok(Self {
+            file,
+            feature_names: features.to_vec(),
+            width,
+            one_hot: OneHot::new(features, columns.schema),
+            groups: group.map(|name| (name.to_owned(), DictionaryColumn::default())),
+            ..Self::default()
+        })
+    }
+
+    fn add_row(
+        &mut self,
+        reader: &RowReader,
+        roles: &[ColumnRole],
+        encoders: &mut [ColumnEncoder<'_>],
+        numbers: &mut NumberParser,
+    ) -> Result<(), ReadFailure> {
+        let start = self.values.len();
+        self.values.resize(start + encoders.len(), 0.0);
+        for (position, (cell, role)) in reader.record.iter().zip(roles).enumerate() {
+            match (*role, &mut self.groups) {
+                (ColumnRole::Feature(feature), _) => {
+                    let value = encoders[feature].encode(cell, reader.line, numbers);
+                    self.values[start + feature] =
+                        value.map_err(|error| cell_failure(reader, position, error))?;
+                }
+                (ColumnRole::Label, _) => self.add_label(cell, reader.line)?,
+                (ColumnRole::Group, Some((_, groups))) => groups.add_client(reader, position)?,
+                _ => {}
+            }
+        }
+        if reader.format.label_column.is_none() {
+            self.labels.row_codes.push(0);
+        }
+        Ok(self.check_size()?)
     }
 
     fn add_label(&mut self, cell: &[u8], line: u64) -> Result<(), DataError> {
         let file = || self.file.clone();
-        self.labels.add(cell, line, CLASSES_MAX).map_err(|error| match error {
+        self.labels.add(cell, (&self.file, line), CLASSES_MAX).map_err(|error| match error {
             DictionaryError::Empty => DataError::NoLabel { file: file(), line },
             DictionaryError::TooMany { text } => {
                 DataError::TooManyClasses { file: file(), line, found: quote(&text) }
@@ -282,15 +320,20 @@ impl CsvTable {
         })
     }
 
-    fn add_group(&mut self, cell: &[u8], line: u64) -> Result<(), DataError> {
-        let Some((column, groups)) = &mut self.groups else { return Ok(()) };
-        let (file, quoted) = (|| self.file.clone(), || quote(column));
-        groups.add(cell, line, GROUPS_MAX).map_err(|error| match error {
-            DictionaryError::Empty => DataError::NoGroup { file: file(), line, column: quoted() },
-            DictionaryError::TooMany { text } => {
-                DataError::TooManyGroups { file: file(), line, column: quoted(), found: quote(&text) }
-            }
-        })
+    fn check_size(&self) -> Result<(), DataError> {
+        let (file, found) = (|| self.file.clone(), self.labels.row_codes.len() as u64);
+        if found > EXAMPLES_MAX {
+            return Err(DataError::TooMany { file: file(), what: "examples", found, limit: EXAMPLES_MAX });
+        }
+        if 4 * self.values.len() as u64 > BYTES_MAX {
+            Err(DataError::TooLarge { file: file() })
+        } else {
+            Ok(())
+        }
+    }
+
+    fn dictionaries(&mut self) -> impl Iterator<Item = &mut DictionaryColumn> {
+        std::iter::once(&mut self.labels).chain(self.groups.as_mut().map(|(_, groups)| groups))
     }
 
     /// Returns the class names, the feature names and the fill values for missing features. Those that
@@ -317,13 +360,16 @@ impl CsvTable {
         sums.into_iter().map(|(sum, count)| (sum / f64::from(count.max(1))) as f32).collect()
     }
 
-    /// Replaces each missing value with its feature's entry in `means`.
-    fn fill_missing(&mut self, means: &[f32]) {
+    /// Replaces each missing value with its feature's entry in `means`, and returns their number.
+    fn fill_missing(&mut self, means: &[f32]) -> u64 {
+        let mut filled = 0;
         let inputs: Vec<usize> =
             self.one_hot.as_ref().map_or((0..self.width).collect(), |one_hot| one_hot.offsets().collect());
         for (index, value) in self.values.iter_mut().enumerate().filter(|(_, value)| value.is_nan()) {
             *value = means[inputs[index % inputs.len()]];
+            filled += 1;
         }
+        filled
     }
 
     /// Converts the table into a dataset with the classes and fill values of `wanted`.
@@ -335,7 +381,7 @@ impl CsvTable {
         let class = |label: &DictionaryEntry| {
             let class = index.find(&label.text).map(|class| class as u32);
             class.ok_or_else(|| DataError::UnknownLabel {
-                file: self.file.clone(),
+                file: label.file.to_path_buf(),
                 line: label.first_line,
                 found: quote(&label.text),
                 whose: wanted.origin.to_owned(),
@@ -344,26 +390,27 @@ impl CsvTable {
         };
         let class_of = self.labels.entries.iter().map(class).collect::<Result<Vec<u32>, _>>()?;
         let labels = self.labels.row_codes.iter().map(|&label| class_of[label as usize]).collect();
-        self.fill_missing(wanted.fill_values);
+        let filled_cells = self.fill_missing(wanted.fill_values);
         let dataset = Dataset::new(Features::Floats(self.values), labels, wanted.classes.len());
-        let dataset =
-            Dataset { warnings: self.warnings, feature_count: self.width, one_hot: self.one_hot, ..dataset };
-        let Some((column, words)) = self.groups else { return Ok(dataset) };
-        let ranks = words.ranks();
-        let group_of: Vec<u32> = words.entries.iter().map(|word| ranks[word.text.as_str()]).collect();
-        Ok(dataset.with_groups(Groups {
-            column,
-            of_example: words.row_codes.iter().map(|&word| group_of[word as usize]).collect(),
-            names: words.sorted().into_iter().map(str::to_owned).collect(),
-        }))
+        let dataset = Dataset {
+            warnings: self.warnings,
+            filled_cells,
+            feature_count: self.width,
+            one_hot: self.one_hot,
+            ..dataset
+        };
+        Ok(match self.groups {
+            Some((column, groups)) => dataset.with_groups(groups.into_groups(column)),
+            None => dataset,
+        })
     }
 }
 
-/// The line of the first class that may come from a typo or a stray header, with a description.
-fn find_suspicious_class(labels: &DictionaryColumn) -> Option<(u64, String)> {
+/// A warning about the first class that may come from a typo or a stray header.
+fn find_suspicious_class(labels: &DictionaryColumn) -> Option<String> {
     let (mut counts, mut spellings) = (vec![0; labels.entries.len()], HashMap::new());
     labels.row_codes.iter().for_each(|&label| counts[label as usize] += 1);
-    labels.entries.iter().zip(counts).find_map(|(DictionaryEntry { text, first_line }, count)| {
+    labels.entries.iter().zip(counts).find_map(|(DictionaryEntry { text, file, first_line }, count)| {
         let problem = match spellings.insert(simplified(text), text) {
             Some(other) => format!("{:?} and {:?} are different classes", quote(text), quote(other)),
             None if count == 1 => {
@@ -371,12 +418,21 @@ fn find_suspicious_class(labels: &DictionaryColumn) -> Option<(u64, String)> {
             }
             None => return None,
         };
-        Some((*first_line, problem))
+        Some(suspicious(file, *first_line, &problem))
     })
 }
 
-fn cell_failure(file: &Path, cell_error: CellError, line: u64, column: &str, cell: &[u8]) -> ReadFailure {
-    let (file, column, found) = (file.to_owned(), quote(column), quote(&decode(cell)));
+fn suspicious(file: &Path, line: u64, problem: &str) -> String {
+    format!("{} line {line}: {problem} [suspicious-data]", file.display())
+}
+
+fn cell_failure(reader: &RowReader, position: usize, cell_error: CellError) -> ReadFailure {
+    if reader.is_header() {
+        return reader.repeated_header().into();
+    }
+    let (file, line) = (reader.format.path.clone(), reader.line);
+    let (column, found) =
+        (quote(&reader.format.layout.names[position]), quote(&decode(&reader.record[position])));
     ReadFailure::Error(match cell_error {
         CellError::WrongDecimalSeparator => return ReadFailure::WrongDecimalSeparator,
         CellError::NotNumeric => DataError::Cell { file, line, column, found },

@@ -1,8 +1,7 @@
 //! Normalizes the encoding and the line endings of a CSV file.
 
 use std::borrow::Cow;
-use std::fs::File;
-use std::io::{self, Cursor, Read, Seek, SeekFrom};
+use std::io::{self, Cursor, Read};
 use std::path::Path;
 
 use encoding_rs::{Encoding, UTF_16BE, UTF_16LE, WINDOWS_1252};
@@ -10,114 +9,105 @@ use encoding_rs_io::DecodeReaderBytesBuilder;
 use flate2::read::MultiGzDecoder;
 use unicode_normalization::{UnicodeNormalization, is_nfc};
 
-use super::DataError;
-use super::source::{FileSource, GZIP_MAGIC};
+use super::pipe::SharedFile;
+use super::source::GZIP_MAGIC;
+use super::{DataError, foreign};
 
 /// The number of bytes at the start of a file that are buffered for inspection before the rest is read.
-const LOOKAHEAD_BYTES: u64 = 1 << 20;
+pub(super) const LOOKAHEAD_BYTES: u64 = 1 << 20;
 /// The size at which the lookahead buffer stops growing for long headers.
 const LOOKAHEAD_BYTES_MAX: u64 = 1 << 26;
 
 /// The number of bytes from which the encoding is detected.
 const ENCODING_BYTES: usize = 1 << 12;
 
-/// The text of a file, in which every line, including the last, ends with `\n`.
+/// The start of a file's text, from which the header and the separator are detected. Lines end with `\n`.
 ///
 /// The text is UTF-8, except that cells may be in Windows-1252, which [`decode`] handles. Separators and
 /// quotes are the same bytes in both encodings.
-pub(super) struct NormalizedText<'a> {
+pub(super) struct TextStart<'a> {
     /// The file's path, for error messages.
-    file: &'a Path,
-    /// The buffered start of the text, from which the header and separator are detected.
-    prefix: Vec<u8>,
-    /// The reader for the text that follows `prefix`.
-    rest: NewlineNormalizer<Box<dyn Read + 'a>>,
+    path: &'a Path,
+    /// The text so far, which is the whole text if the file is short.
+    pub(super) text: Vec<u8>,
+    rest: NewlineNormalizer<Box<dyn Read>>,
 }
 
-impl<'a> NormalizedText<'a> {
-    pub(super) fn open(file: &'a Path, source: FileSource<'a>) -> Result<Self, DataError> {
-        let mut reader = source.into_reader();
-        let mut start = Vec::new();
-        (&mut reader)
-            .take(LOOKAHEAD_BYTES)
-            .read_to_end(&mut start)
-            .map_err(|error| read_error(file, error))?;
-        if start.starts_with(b"PK\x03\x04") || start.starts_with(b"\xd0\xcf\x11\xe0") {
-            return Err(DataError::Workbook { file: file.to_owned() });
+impl<'a> TextStart<'a> {
+    /// # Errors
+    /// If the file is unreadable, or is not text.
+    pub(super) fn read(path: &'a Path, file: &SharedFile) -> Result<Self, DataError> {
+        let Decoded { reader, start, .. } =
+            Decoded::open(file, 0).map_err(|error| read_error(path, error))?;
+        foreign::check_known(path, &start)?;
+        if detect_utf_16(&start).is_none() {
+            foreign::check_text(path, &start)?;
         }
-        // The byte after the magic number distinguishes Parquet from a CSV column named PAR1.
-        if start.starts_with(b"PAR1\x15") {
-            return Err(DataError::Parquet { path: file.to_owned() });
+        let mut this = Self { path, text: Vec::new(), rest: NewlineNormalizer::new(reader, false) };
+        this.look_ahead(LOOKAHEAD_BYTES)?;
+        if this.text.starts_with(b"\xef\xbb\xbf") {
+            this.text.drain(..3);
         }
-        let utf_16 = detect_utf_16(&start);
-        let whole = Cursor::new(start).chain(reader);
-        let reader: Box<dyn Read + 'a> = match utf_16 {
-            None => Box::new(whole),
-            encoding => Box::new(DecodeReaderBytesBuilder::new().encoding(encoding).build(whole)),
-        };
-        let rest = NewlineNormalizer { reader, keeps_length: false, is_after_cr: false, is_mid_line: false };
-        let mut text = Self { file, prefix: Vec::new(), rest };
-        text.look_ahead(LOOKAHEAD_BYTES)?;
-        if text.prefix.starts_with(b"\xef\xbb\xbf") {
-            text.prefix.drain(..3);
-        }
-        Ok(text)
+        Ok(this)
     }
 
-    /// Returns the buffered start of the text, which is the whole text if the file is short.
-    pub(super) fn prefix(&self) -> &[u8] {
-        &self.prefix
-    }
-
-    /// Buffers more of the text. Returns false at the end of the file or at the lookahead limit.
-    pub(super) fn extend_prefix(&mut self) -> Result<bool, DataError> {
-        let seen = self.prefix.len() as u64;
+    /// Reads more of the text. Returns false at the end of the file or at the lookahead limit.
+    pub(super) fn extend(&mut self) -> Result<bool, DataError> {
+        let seen = self.text.len() as u64;
         Ok(seen < LOOKAHEAD_BYTES_MAX && self.look_ahead(7 * seen.max(LOOKAHEAD_BYTES))? > 0)
     }
 
     fn look_ahead(&mut self, bytes: u64) -> Result<usize, DataError> {
-        let read = (&mut self.rest).take(bytes).read_to_end(&mut self.prefix);
-        read.map_err(|error| read_error(self.file, error))
-    }
-
-    /// Returns a reader for the whole text, including the buffered prefix.
-    pub(super) fn into_reader(self) -> impl Read + 'a {
-        Cursor::new(self.prefix).chain(self.rest)
+        let read = (&mut self.rest).take(bytes).read_to_end(&mut self.text);
+        read.map_err(|error| read_error(self.path, error))
     }
 }
 
 /// Opens a file of any size at an offset in its text. Also returns whether that takes decoding all earlier text.
-pub(super) fn open_at(path: &Path, offset: u64) -> io::Result<(Box<dyn Read>, bool)> {
-    let mut file = File::open(path)?;
-    let read_start = |reader: &mut dyn Read| {
-        let mut start = Vec::new();
-        reader.take(ENCODING_BYTES as u64).read_to_end(&mut start).map(|_| start)
-    };
-    let mut start = read_start(&mut file)?;
-    let is_gzip = start.starts_with(&GZIP_MAGIC);
-    let is_sequential = is_gzip || detect_utf_16(&start).is_some();
+pub(super) fn open_at(file: &SharedFile, offset: u64) -> io::Result<(Box<dyn Read>, bool)> {
     // The byte before the offset may begin a line ending of two bytes.
-    let sought = file.seek(SeekFrom::Start(if is_sequential { 0 } else { offset.saturating_sub(1) }))?;
-    let mut reader: Box<dyn Read> = Box::new(file);
-    if is_gzip {
-        let mut decoder = MultiGzDecoder::new(reader);
-        start = read_start(&mut decoder)?;
-        reader = Box::new(Cursor::new(start.clone()).chain(decoder));
-    }
-    if let Some(encoding) = detect_utf_16(&start) {
-        reader = Box::new(DecodeReaderBytesBuilder::new().encoding(Some(encoding)).build(reader));
-    }
-    let mut text = NewlineNormalizer { reader, keeps_length: true, is_after_cr: false, is_mid_line: false };
-    io::copy(&mut (&mut text).take(offset - sought), &mut io::sink())?;
+    let sought = offset.saturating_sub(1);
+    let Decoded { reader, is_sequential, .. } = Decoded::open(file, sought)?;
+    let mut text = NewlineNormalizer::new(reader, true);
+    let skipped = if is_sequential { offset } else { offset - sought };
+    io::copy(&mut (&mut text).take(skipped), &mut io::sink())?;
     Ok((Box::new(text), is_sequential))
 }
 
-pub(super) fn read_error(file: &Path, source: io::Error) -> DataError {
-    let file = file.to_owned();
-    match source.kind() {
-        io::ErrorKind::FileTooLarge => DataError::TooLarge { file },
-        _ => DataError::Read { file, source },
+/// A file without its gzip compression, and in UTF-8 if it was in UTF-16.
+struct Decoded {
+    reader: Box<dyn Read>,
+    /// The first bytes after decompression.
+    start: Vec<u8>,
+    /// Whether the file needs decoding, so that `reader` begins at its start.
+    is_sequential: bool,
+}
+
+impl Decoded {
+    /// Begins at `offset` unless the file is sequential.
+    fn open(file: &SharedFile, offset: u64) -> io::Result<Self> {
+        let read_start = |reader: &mut dyn Read| {
+            let mut start = Vec::new();
+            reader.take(ENCODING_BYTES as u64).read_to_end(&mut start).map(|_| start)
+        };
+        let mut start = read_start(&mut file.at(0))?;
+        let is_gzip = start.starts_with(&GZIP_MAGIC);
+        let is_sequential = is_gzip || detect_utf_16(&start).is_some();
+        let mut reader: Box<dyn Read> = Box::new(file.at(if is_sequential { 0 } else { offset }));
+        if is_gzip {
+            let mut decoder = MultiGzDecoder::new(reader);
+            start = read_start(&mut decoder)?;
+            reader = Box::new(Cursor::new(start.clone()).chain(decoder));
+        }
+        if let Some(encoding) = detect_utf_16(&start) {
+            reader = Box::new(DecodeReaderBytesBuilder::new().encoding(Some(encoding)).build(reader));
+        }
+        Ok(Self { reader, start, is_sequential })
     }
+}
+
+pub(super) fn read_error(file: &Path, source: io::Error) -> DataError {
+    DataError::Read { file: file.to_owned(), source }
 }
 
 /// Detects UTF-16 and its byte order.
@@ -190,6 +180,10 @@ impl<R: Read> Read for NewlineNormalizer<R> {
 }
 
 impl<R> NewlineNormalizer<R> {
+    fn new(reader: R, keeps_length: bool) -> Self {
+        Self { reader, keeps_length, is_after_cr: false, is_mid_line: false }
+    }
+
     /// Converts line endings to `\n` in place, and returns the new length.
     fn normalize(&mut self, bytes: &mut [u8]) -> usize {
         if !self.is_after_cr && !bytes.contains(&b'\r') {
@@ -215,14 +209,10 @@ mod tests {
     use super::*;
 
     fn read(bytes: &[u8]) -> String {
-        let source = FileSource::new(Path::new("x"), bytes, bytes.len() as u64).unwrap();
-        let mut text = String::new();
-        NormalizedText::open(Path::new("x"), source)
-            .unwrap()
-            .into_reader()
-            .read_to_string(&mut text)
-            .unwrap();
-        text
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(file.path(), bytes).unwrap();
+        let start = TextStart::read(file.path(), &SharedFile::open(file.path()).unwrap()).unwrap();
+        String::from_utf8(start.text).unwrap()
     }
 
     #[test]
@@ -232,12 +222,7 @@ mod tests {
         }
         assert_eq!(read(b""), "");
         // A `\r\n` counts as one line ending even if it is split across reads.
-        let mut lines = NewlineNormalizer {
-            reader: &b"a\r\n\rb\r\n"[..],
-            keeps_length: false,
-            is_after_cr: false,
-            is_mid_line: false,
-        };
+        let mut lines = NewlineNormalizer::new(&b"a\r\n\rb\r\n"[..], false);
         let mut found = Vec::new();
         let mut one = [0];
         while lines.read(&mut one).unwrap() > 0 {

@@ -1,13 +1,13 @@
 //! Computes the predictions and gradients of linear models and factorization machines (Rendle 2010,
 //! "Factorization Machines", equations 1 and 4) over hashed features.
 //!
-//! A feature's row has a weight and the factors for each output. All rows start at zero, and the model adds a fixed
-//! pseudorandom vector to the factors. A missing row therefore equals a row of zeros, in a table, in a dense
-//! variable and in an export.
+//! A feature's row has a weight and the factors for each output. All rows start at zero, so the factors are trained
+//! as offsets, which [`Factors`] describes. A missing row equals a row of zeros, in a table, in a dense variable and in
+//! an export.
 
 use std::borrow::Cow;
 
-use windlass_common::embedding::{RowOptimizer, TableSpec, fill_initial};
+use windlass_common::embedding::{Factors, RowOptimizer, TableSpec};
 use windlass_common::ids::TableId;
 use windlass_common::layout::{Initializer, Variable};
 use windlass_common::plan::{Model, Plan};
@@ -17,8 +17,6 @@ use crate::SparseBatch;
 const FACTORS_MAX: usize = 256;
 /// The hash buckets of the table. Rows are so short that the default number would add many cache misses.
 const BUCKETS: u32 = 256;
-/// The range of the fixed part of the factors. Without it, their gradients would stay zero.
-const FACTOR_RANGE: f32 = 0.05;
 
 /// Why a model with hashed features cannot be built.
 #[derive(Debug, thiserror::Error)]
@@ -43,6 +41,8 @@ pub struct HashedModel {
     is_regression: bool,
     /// The number of bits of an id that select a row of the dense variable, if there is no table.
     hash_bits: Option<u32>,
+    /// `None` if saved rows are offsets like those that are trained, as they are before plan format 13.
+    saved_factors: Option<Factors>,
 }
 
 /// The parameters that a batch needs.
@@ -96,6 +96,7 @@ impl HashedModel {
                 .ok_or(HashedError::Optimizer { name: plan.optimizer.name() })?;
             spec.tables.push(TableSpec {
                 buckets: Some(BUCKETS),
+                factors: model.saved_factors,
                 ..TableSpec::new("features", model.dim() as u32, 0.0, optimizer)
             });
         }
@@ -111,20 +112,35 @@ impl HashedModel {
         let model = Self::new(name, plan)?;
         let is_valid = Self::spec(name, plan)? == plan.model
             && model.outputs() == if classes > 2 { classes } else { 1 }
+            && model.saved_factors.is_none_or(|saved| saved.0 as usize == model.factors)
             && plan.hashed().is_some_and(|hashed| !hashed.files.is_empty());
         if is_valid { Ok(model) } else { Err(HashedError::Mismatch { name: name.clone() }) }
     }
 
-    fn new(name: &str, plan: &Plan) -> Result<Self, HashedError> {
-        let factors = match name {
-            Self::LOGISTIC | Self::LINEAR => 0,
+    /// The number of factors of the model with this name, which is 0 for a linear one.
+    ///
+    /// # Errors
+    /// If the name has no valid number.
+    pub fn factors_of(name: &str) -> Result<usize, HashedError> {
+        match name {
+            Self::LOGISTIC | Self::LINEAR => Ok(0),
             _ => (1..=FACTORS_MAX)
                 .find(|factors| name == format!("fm:{factors}"))
-                .ok_or_else(|| HashedError::Factors { name: name.to_owned() })?,
-        };
+                .ok_or_else(|| HashedError::Factors { name: name.to_owned() }),
+        }
+    }
+
+    fn new(name: &str, plan: &Plan) -> Result<Self, HashedError> {
+        let factors = Self::factors_of(name)?;
         let schema = plan.hashed().ok_or_else(|| HashedError::Mismatch { name: name.to_owned() })?;
         let (intercepts, hash_bits) = (schema.intercepts.clone(), schema.hash_bits);
-        Ok(Self { factors, intercepts, is_regression: schema.target.is_some(), hash_bits })
+        Ok(Self {
+            factors,
+            intercepts,
+            is_regression: schema.target.is_some(),
+            hash_bits,
+            saved_factors: schema.factors,
+        })
     }
 
     /// The number of outputs, which is also the length of the bias.
@@ -159,9 +175,13 @@ impl HashedModel {
         }
     }
 
-    /// The outputs of each example: its logits, or its standardized prediction.
+    /// The outputs of each example: its logits, or its standardized prediction. The rows are those of a saved model.
     pub fn scores(&self, parameters: BatchParameters<'_>, batch: &SparseBatch) -> Vec<f32> {
-        let (rows, mut sums) = (self.effective_rows(parameters), vec![0.0; self.dim()]);
+        let rows = match self.saved_factors {
+            Some(_) => parameters.rows.into(),
+            None => self.effective_rows(parameters),
+        };
+        let mut sums = vec![0.0; self.dim()];
         let mut scores = vec![0.0; batch.len() * self.outputs()];
         for (example, scores) in scores.chunks_exact_mut(self.outputs()).enumerate() {
             self.forward(parameters.bias, &rows, (batch, example), &mut sums, scores);
@@ -169,7 +189,7 @@ impl HashedModel {
         scores
     }
 
-    /// The sums of the examples' gradients, times `scale`.
+    /// The sums of the examples' gradients, times `scale`. The rows are those that are trained.
     pub fn gradients(
         &self,
         parameters: BatchParameters<'_>,
@@ -249,16 +269,15 @@ impl HashedModel {
         }
     }
 
-    /// The rows with the fixed part of their factors.
+    /// The rows with factors instead of their offsets.
     fn effective_rows<'a>(&self, BatchParameters { ids, rows, .. }: BatchParameters<'a>) -> Cow<'a, [f32]> {
         if self.factors == 0 {
             return rows.into();
         }
         let mut effective = vec![0.0; rows.len()];
         for (&id, row) in ids.iter().zip(effective.chunks_exact_mut(self.dim())) {
-            fill_initial(0, id, FACTOR_RANGE, row);
+            Factors(self.factors as u32).fill_origin(id, row);
         }
-        effective.iter_mut().step_by(1 + self.factors).for_each(|weight| *weight = 0.0);
         effective.iter_mut().zip(rows).for_each(|(fixed, trained)| *fixed += trained);
         effective.into()
     }
@@ -271,8 +290,13 @@ mod tests {
     #[test]
     fn gradients_match_finite_differences() {
         for (factors, outputs, is_regression) in [(0, 1, false), (3, 1, false), (2, 3, false), (2, 1, true)] {
-            let model =
-                HashedModel { factors, intercepts: vec![0.2; outputs], is_regression, hash_bits: Some(2) };
+            let model = HashedModel {
+                factors,
+                intercepts: vec![0.2; outputs],
+                is_regression,
+                hash_bits: Some(2),
+                saved_factors: None,
+            };
             let mut batch = SparseBatch::default();
             for (ids, label) in [(&[1, 6, 3][..], 1.0), (&[], 0.0), (&[2, 6, 4], 0.0)] {
                 ids.iter().for_each(|&id| batch.push_feature(id, 1.5 - id as f32 / 3.0));

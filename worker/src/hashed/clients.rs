@@ -1,14 +1,12 @@
 //! Trains the clients of a federated run with local SGD, streaming each one's examples.
 
-use std::rc::Rc;
-
 use windlass_common::exit::Exit;
 use windlass_common::ids::ClientId;
 use windlass_common::plan::{LocalWork, Plan};
 use windlass_process::{Failure, OrExit};
 
 use super::reported_loss;
-use crate::data::hashed::{ShuffledStream, TrainingFiles, part_size};
+use crate::data::hashed::{ExampleSequence, TrainingExamples};
 use crate::emulation::Emulation;
 use crate::federated::local::{clip_gradient_norm, is_plain_sgd, sgd_step};
 use crate::federated::{ClientTrainer, LocalTrainingStats, planned_work};
@@ -17,20 +15,20 @@ use crate::models::{BatchParameters, HashedModel, SparseBatch};
 pub(super) struct HashedClients<'a> {
     plan: &'a Plan,
     model: HashedModel,
-    files: Rc<TrainingFiles<'a>>,
+    examples: &'a TrainingExamples<'a>,
     /// The stream of the client that was trained last, which is often the next one too.
-    latest: Option<(ClientId, ShuffledStream<'a>)>,
+    latest: Option<(ClientId, ExampleSequence<'a>)>,
 }
 
 impl<'a> HashedClients<'a> {
-    pub(super) fn new(plan: &'a Plan, model: HashedModel, files: Rc<TrainingFiles<'a>>) -> Self {
-        Self { plan, model, files, latest: None }
+    pub(super) fn new(plan: &'a Plan, model: HashedModel, examples: &'a TrainingExamples<'a>) -> Self {
+        Self { plan, model, examples, latest: None }
     }
 }
 
 impl ClientTrainer for HashedClients<'_> {
     fn examples(&self, client: ClientId) -> usize {
-        part_size(self.plan, client.0, self.plan.clients.count) as usize
+        self.examples.size(client.0) as usize
     }
 
     fn train(
@@ -41,10 +39,10 @@ impl ClientTrainer for HashedClients<'_> {
         push: &mut [f32],
         emulation: &mut Emulation,
     ) -> Result<LocalTrainingStats, Failure> {
-        let Self { plan, model, files, latest } = self;
+        let Self { plan, model, examples, latest } = self;
         latest.take_if(|(other, _)| *other != client);
-        let (_, stream) = latest
-            .get_or_insert_with(|| (client, ShuffledStream::new(files, &[client.0], plan.clients.count)));
+        let (_, stream) =
+            latest.get_or_insert_with(|| (client, examples.sequence(&[client.0], plan.clients.count)));
         let (size, learning_rate) = (stream.epoch_len(), work.rate_in(round));
         let total = planned_work(work, size, key);
         let (mut stats, mut loss_sum, mut batch) =

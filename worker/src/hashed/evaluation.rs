@@ -17,6 +17,8 @@ pub struct Totals {
     logits: Vec<(f32, bool)>,
     /// The standard deviation of a continuous label.
     deviation: Option<f64>,
+    /// The sum of the squares of its standardized values.
+    label_squares: f64,
 }
 
 impl Totals {
@@ -27,6 +29,7 @@ impl Totals {
             predictions: vec![0; classes],
             by_class: vec![EvalMetrics::default(); classes],
             logits: Vec::new(),
+            label_squares: 0.0,
             deviation: plan.hashed().and_then(|hashed| hashed.target).map(|[_, deviation]| deviation),
         }
     }
@@ -43,6 +46,7 @@ impl Totals {
                 (0..scores.len()).rev().max_by(|&a, &b| scores[a].total_cmp(&scores[b])).unwrap_or(0)
             };
             self.predictions[predicted] += 1;
+            self.label_squares += f64::from(label * label);
             let loss_sum = model.activate(scores, label).into();
             self.by_class[class] +=
                 EvalMetrics { loss_sum, correct: u64::from(predicted == class), examples: 1 };
@@ -54,6 +58,12 @@ impl Totals {
         let mut sum = EvalMetrics::default();
         self.by_class.iter().for_each(|class| sum += *class);
         sum
+    }
+
+    /// For a regression, the mean squared error of always predicting the mean of the training labels.
+    pub fn squared_error_of_mean(&self) -> Option<f64> {
+        self.deviation
+            .map(|deviation| self.label_squares / self.overall().examples as f64 * deviation * deviation)
     }
 
     /// The accuracy, the log loss and the AUC of a classifier, or the squared error and the RMSE of a regression.

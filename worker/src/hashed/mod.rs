@@ -7,18 +7,17 @@ mod clients;
 mod evaluation;
 
 use std::path::PathBuf;
-use std::rc::Rc;
 use std::time::Instant;
 
 use windlass_common::exit::Exit;
 use windlass_common::ids::Step;
 use windlass_common::optimizer::Optimizer;
-use windlass_common::plan::{Membership, Mode, Plan};
+use windlass_common::plan::{Membership, Mode, Partition, Plan};
 use windlass_common::wire::{RowGradients, WorkerReport};
 use windlass_process::{Failure, OrExit};
 
 use crate::client::{BlockingClient, Next};
-use crate::data::hashed::{ShuffledStream, TrainingFiles};
+use crate::data::hashed::{ExampleSequence, TrainingExamples};
 use crate::emulation::Emulation;
 use crate::federated;
 use crate::models::{BatchParameters, HashedModel, SparseBatch};
@@ -27,24 +26,27 @@ use crate::training::{check_loss, client_failure, microseconds};
 use clients::HashedClients;
 pub use evaluation::Totals;
 
-/// The number of parts into which a run divides its examples. Clients are iid, so they matter only if they train
+/// The number of parts into which a run divides its examples. Clients that are iid matter only if they train
 /// separately, or move between workers.
 pub fn part_count(plan: &Plan) -> u32 {
     if has_part_per_worker(plan) { plan.cluster.workers } else { plan.clients.count }
 }
 
 fn has_part_per_worker(plan: &Plan) -> bool {
-    plan.mode.local().is_none() && plan.cluster.membership == Membership::Fixed
+    plan.mode.local().is_none()
+        && plan.cluster.membership == Membership::Fixed
+        && plan.clients.partition == Partition::Iid
 }
 
 /// Trains until the run is complete. `path` overrides the plan's data path on this node.
 pub(crate) fn train(client: &mut BlockingClient, path: Option<PathBuf>) -> Result<WorkerReport, Failure> {
     let plan = client.plan().clone();
     let model = HashedModel::of_plan(&plan).or_exit(Exit::Input)?;
-    let files = TrainingFiles::new(&plan, &path.unwrap_or_else(|| PathBuf::from(&plan.data.path)));
+    let path = path.unwrap_or_else(|| PathBuf::from(&plan.data.path));
+    let examples = &TrainingExamples::open(&plan, &path).or_exit(Exit::Input)?;
     match plan.mode.local() {
-        Some(&work) => federated::train(client, HashedClients::new(&plan, model, files), work),
-        None => run_steps(client, &plan, &model, files),
+        Some(&work) => federated::train(client, HashedClients::new(&plan, model, examples), work),
+        None => run_steps(client, &plan, &model, examples),
     }
 }
 
@@ -52,10 +54,10 @@ fn run_steps(
     client: &mut BlockingClient,
     plan: &Plan,
     model: &HashedModel,
-    files: Rc<TrainingFiles<'_>>,
+    examples: &TrainingExamples<'_>,
 ) -> Result<WorkerReport, Failure> {
     let (mut bias, mut progress) = (client.values(), Progress::new(client.worker()));
-    let mut loader = BatchLoader::new(plan, model, files);
+    let mut loader = BatchLoader::new(plan, model, examples);
     let mut next = client.pull(&mut bias).map_err(client_failure)?;
     let first = if let Next::Step(step) = next { step } else { Step(0) };
     let mut emulation = Emulation::new(plan, client.worker(), first).reporting_to(client.timeline());
@@ -91,23 +93,23 @@ fn run_steps(
 struct BatchLoader<'a> {
     plan: &'a Plan,
     model: &'a HashedModel,
-    files: Rc<TrainingFiles<'a>>,
+    examples: &'a TrainingExamples<'a>,
     /// The parts that the worker trains on, their stream, and the step that was read from it last.
-    source: Option<(Vec<u32>, ShuffledStream<'a>, Option<Step>)>,
+    source: Option<(Vec<u32>, ExampleSequence<'a>, Option<Step>)>,
     /// That step's examples, and the ids of their rows.
     batch: SparseBatch,
     ids: Vec<u64>,
 }
 
 impl<'a> BatchLoader<'a> {
-    fn new(plan: &'a Plan, model: &'a HashedModel, files: Rc<TrainingFiles<'a>>) -> Self {
-        Self { plan, model, files, source: None, batch: SparseBatch::default(), ids: Vec::new() }
+    fn new(plan: &'a Plan, model: &'a HashedModel, examples: &'a TrainingExamples<'a>) -> Self {
+        Self { plan, model, examples, source: None, batch: SparseBatch::default(), ids: Vec::new() }
     }
 
     fn load(&mut self, parts: &[u32], step: Step) -> Result<(), Failure> {
         self.source.take_if(|(before, ..)| before != parts);
         let (_, stream, loaded) = self.source.get_or_insert_with(|| {
-            (parts.to_vec(), ShuffledStream::new(&self.files, parts, part_count(self.plan)), None)
+            (parts.to_vec(), self.examples.sequence(parts, part_count(self.plan)), None)
         });
         if loaded.replace(step) != Some(step) {
             let size = stream.epoch_len().min(self.plan.training.batch.into());

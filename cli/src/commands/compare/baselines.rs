@@ -16,6 +16,7 @@ use windlass_worker::models::by_name;
 use super::setup::Setup;
 use crate::error::{Failure, OrExit, Outcome};
 use crate::evaluation::dataset;
+use crate::evaluation::family::Family;
 use crate::evaluation::scorer::{Scorer, all_cores, in_parallel};
 use crate::launcher::signals::Interrupts;
 use crate::reporting::{Row, Run, RunRecord};
@@ -55,8 +56,7 @@ pub(super) async fn train(
         return Ok(baselines);
     }
     let mut baselines = vec![of_pooled(&record, pooled.tuning.is_some())];
-    let is_dense = record.plan.ratings().is_none() && record.plan.hashed().is_none();
-    if is_dense && record.plan.clients.count > 1 {
+    if Family::of_plan(&record.plan) == Family::Dense && record.plan.clients.count > 1 {
         remark(&format!("baseline: {} clients alone", record.plan.clients.count));
         let plan = record.plan;
         // The learning rate that is best for all the data can be too high for a small part.

@@ -36,8 +36,6 @@ pub(super) struct Group {
     /// The size of a built-in model's training set, and the number of its clients.
     pub(super) examples: u64,
     pub(super) clients: u32,
-    /// Whether the model has hashed features.
-    pub(super) is_hashed: bool,
 }
 
 impl Group {
@@ -106,17 +104,17 @@ impl Setup {
         for varied in varied {
             let conditions = Conditions::new(&flags, given, varied)?;
             let sweep_value = varied.map(|(_, value)| value.to_owned());
-            groups.push(Group { sweep_value, conditions, examples: 0, clients: 0, is_hashed: false });
+            groups.push(Group { sweep_value, conditions, examples: 0, clients: 0 });
         }
         check_tuning(&flags, given, &groups)?;
         check_script_flags(&flags, given)?;
         let mut metric = flags.training.optimization.metric.clone();
         for group in groups.iter_mut().filter(|group| group.conditions.workload.script().is_none()) {
             let planned = group.conditions.resolve_budget()?;
+            let scorer = planned.data.as_ref().and_then(|data| data.in_memory());
             group.examples =
-                planned.scorer.map_or(planned.plan.data.train_examples, |scorer| scorer.train().len() as u64);
+                scorer.map_or(planned.plan.data.train_examples, |scorer| scorer.train().len() as u64);
             group.clients = planned.plan.clients.count;
-            group.is_hashed = planned.plan.hashed().is_some();
             let own = planned.plan.ranking_metric();
             if let Some(other) = metric.replace(own.clone()).filter(|other| *other != own) {
                 let message = format!("the values of `--vary` have different metrics: {other} and {own}");

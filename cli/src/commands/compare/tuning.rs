@@ -12,6 +12,7 @@ use super::search::{self, DECADE, HALF, Score, Search, Start, THIRD, Trial, shif
 use super::setup::{Candidate, Setup};
 use crate::args::ModeName;
 use crate::error::Outcome;
+use crate::evaluation::family::Family;
 use crate::launcher::experiment::Experiment;
 use crate::reporting::{Run, RunRecord, VALIDATION_PREFIX};
 
@@ -253,7 +254,11 @@ pub(super) fn trial(setup: &Setup, candidate: &Candidate, lr: f64) -> Outcome<Ex
         return Ok(Experiment { directory, adopted_as: Some(run.directory), ..run });
     }
     let (group, settings) = (&setup.groups[candidate.group], &mut run.config.settings);
-    let held_out_max = if group.is_hashed { HASHED_VALIDATION_MAX } else { VALIDATION_MAX };
+    let held_out_max = if group.conditions.family() == Some(Family::Hashed) {
+        HASHED_VALIDATION_MAX
+    } else {
+        VALIDATION_MAX
+    };
     let held_out = (group.examples / VALIDATION_PARTS).clamp(1, held_out_max);
     settings.data.validation = group.conditions.validation.unwrap_or(held_out);
     settings.federated.rounds = None;

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use windlass_common::plan::{DecimalSeparator, Schema};
 
-use super::reader::RowReader;
+use super::reader::ExampleReader;
 use super::scan::RunningMoments;
 use crate::DataError;
 use crate::columns::preview_names;
-use crate::numbers::{canonical_number, is_missing};
+use crate::numbers::canonical_number;
 use crate::table::quote;
 use crate::text::decode;
 
@@ -19,8 +19,13 @@ const FEW_CLASSES: usize = 20;
 
 /// Whether these distinct labels of so many rows look like measurements rather than classes.
 pub fn is_continuous(labels: &[String], rows: usize) -> bool {
-    let numbers: Result<Vec<f64>, _> = labels.iter().map(|label| label.replace(',', ".").parse()).collect();
-    let Ok(mut numbers) = numbers else { return false };
+    let mut numbers =
+        Vec::<f64>::from_iter(labels.iter().filter_map(|label| label.replace(',', ".").parse().ok()));
+    // A few words such as `<5` or `unknown` do not turn many numbers into classes.
+    let words = labels.len() - numbers.len();
+    if words > 0 && (numbers.len() <= FEW_CLASSES || 10 * words > numbers.len()) {
+        return false;
+    }
     numbers.sort_by(f64::total_cmp);
     numbers.dedup();
     if numbers.len() <= FEW_CLASSES {
@@ -85,15 +90,16 @@ pub(super) struct LabelStatistics {
 }
 
 impl LabelStatistics {
-    pub(super) fn add(&mut self, reader: &RowReader) -> Result<(), DataError> {
+    pub(super) fn add(&mut self, reader: &ExampleReader) -> Result<(), DataError> {
+        let (decimal, reader) = (reader.format.decimal, &reader.rows);
         let cell = reader.label().unwrap_or_default();
-        let value = number(cell, reader.format.decimal);
+        let value = number(cell, decimal);
         if let Some((_, count)) = self.counts.get_mut(cell) {
             *count += 1;
-        } else if cell.is_empty() || value.is_none() && reader.format.layout.is_repeated_by(&reader.record) {
-            return Err(reader.error("the label is empty".into(), "fill it in, or remove the line"));
+        } else if value.is_none() && reader.is_header() {
+            return Err(reader.repeated_header());
         } else if self.counts.len() < CLASSES_MAX {
-            self.counts.insert(cell.to_owned(), (class_name(cell, reader.format.decimal), 1));
+            self.counts.insert(cell.to_owned(), (class_name(cell, decimal), 1));
         } else {
             let problem = || format!("there are more than {CLASSES_MAX} classes");
             self.overflow.get_or_insert_with(|| reader.error(problem(), "choose another `--label-column`"));
@@ -102,7 +108,7 @@ impl LabelStatistics {
             self.numbers.add(value);
         } else {
             self.texts += 1;
-            let hint = "correct it, or list all classes with `--classes`";
+            let hint = "correct it, leave it empty to skip the row, or pass `--task classification` if the labels are classes";
             self.first_text.get_or_insert_with(|| reader.error(not_a_number(cell), hint));
         }
         self.rises += u64::from((value, cell) > (self.previous.0, &self.previous.1));
@@ -123,9 +129,9 @@ impl LabelStatistics {
         let mut counts = BTreeMap::<String, u64>::new();
         self.counts.into_values().for_each(|(name, count)| *counts.entry(name).or_default() += count);
         let (names, numbers) = (Vec::from_iter(counts.keys().cloned()), self.numbers.count);
-        // Among numbers, a rare word or `NA` is a mistake and not one more class.
+        // Among numbers, a rare word is a mistake and not one more class.
         let expects_numbers =
-            numbers > 20 * self.texts || numbers > 0 && names.iter().any(|name| is_missing(name));
+            numbers > 20 * self.texts || self.texts > 0 && is_continuous(&names, numbers as usize);
         if let Some(error) = self.first_text.filter(|_| is_regression.unwrap_or(expects_numbers)) {
             return Err(error);
         }

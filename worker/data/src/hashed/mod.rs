@@ -1,10 +1,14 @@
 //! Streams examples with hashed features from text files, in bounded memory.
 //!
 //! The launcher [`scan`]s the training files once, and puts their index in the plan. A row's number then decides
-//! whether it is held out and which worker reads it, and a `ShuffledStream` can begin at any position.
+//! whether it is held out and which worker reads it, and a `ShuffledStream` can begin at any position. Only a
+//! partition other than iid needs the examples in memory.
 
+mod clients;
 mod encoder;
+mod examples;
 mod holdout;
+mod identity;
 mod labels;
 mod reader;
 mod scan;
@@ -18,14 +22,18 @@ use std::path::PathBuf;
 use windlass_common::plan::Plan;
 
 use super::DataError;
+use crate::rows::Unlabeled;
+pub use clients::ClientRows;
+pub use examples::{ExampleSequence, TrainingExamples};
 pub use holdout::Split;
 use holdout::Splits;
+pub use identity::{digest, indexed_copy};
 pub use labels::{LabelKind, is_continuous};
-use reader::{FileFormat, RowReader};
+use reader::{ExampleReader, FileFormat};
 pub use scan::{Scan, scan};
 use windlass_models::SparseBatch;
 
-pub use shuffle::{ShuffledStream, decompression_factor, part_size};
+pub use shuffle::{decompression_factor, part_size};
 pub use training_files::TrainingFiles;
 
 /// Examples are passed on once they have this many features, counting the label as one.
@@ -43,7 +51,8 @@ pub enum ExampleSource {
 }
 
 impl ExampleSource {
-    /// Calls `visit` with consecutive batches, and with their cells of the column that is carried along.
+    /// Calls `visit` with consecutive batches, and with their cells of the column that is carried along. Returns
+    /// warnings about the rows that were skipped.
     ///
     /// # Errors
     /// If a file is unreadable, has a malformed row, or has no examples.
@@ -51,16 +60,17 @@ impl ExampleSource {
         &self,
         plan: &Plan,
         visit: &mut dyn FnMut(&mut SparseBatch, &[String]),
-    ) -> Result<(), DataError> {
+    ) -> Result<Vec<String>, DataError> {
+        let mut unlabeled = Unlabeled::default();
         let (mut batch, mut cells, mut count) = (SparseBatch::default(), Vec::new(), 0);
-        let mut add = |reader: &mut RowReader, carried: Option<usize>| {
+        let mut add = |reader: &mut ExampleReader, carried: Option<usize>| {
             if batch.feature_count() + batch.len() >= BATCH_FEATURES {
                 visit(&mut batch, &cells);
                 batch.clear();
                 cells.clear();
             }
             count += 1;
-            cells.extend(carried.map(|column| reader.cell(column)));
+            cells.extend(carried.map(|column| reader.rows.cell(column)));
             reader.encode(&mut batch)
         };
         let (files, carried) = match self {
@@ -78,19 +88,17 @@ impl ExampleSource {
         for file in files {
             let format = FileFormat::detect(file, plan, matches!(self, Self::Labeled(_)))?;
             let carried = carried.map(|column| format.find_column(column)).transpose()?;
-            let mut reader = RowReader::at_start(format)?;
-            while reader.advance()? {
+            let mut reader = ExampleReader::at_start(format)?;
+            while reader.rows.advance()? {
                 add(&mut reader, carried)?;
             }
+            unlabeled.add(&reader.rows.unlabeled);
         }
         if count == 0 {
-            return Err(DataError::Empty {
-                file: files.first().cloned().unwrap_or_default(),
-                what: "examples",
-            });
+            return Err(unlabeled.no_examples(&files.first().cloned().unwrap_or_default()));
         }
         visit(&mut batch, &cells);
-        Ok(())
+        Ok(Vec::from_iter(unlabeled.warning()))
     }
 
     /// Returns a random sample of at most `limit` examples, and the number of all examples.
@@ -98,10 +106,22 @@ impl ExampleSource {
     /// # Errors
     /// As [`Self::read`].
     pub fn sample(&self, plan: &Plan, limit: usize) -> Result<(SparseBatch, u64), DataError> {
+        self.sample_with_warnings(plan, limit).map(|(sample, count, _)| (sample, count))
+    }
+
+    /// Like [`Self::sample`], but also returns the warnings of [`Self::read`].
+    ///
+    /// # Errors
+    /// As [`Self::read`].
+    pub fn sample_with_warnings(
+        &self,
+        plan: &Plan,
+        limit: usize,
+    ) -> Result<(SparseBatch, u64, Vec<String>), DataError> {
         // Each example has a pseudorandom key, and the sample has those whose key is at most `key_max`.
         let (mut sample, mut keys, mut key_max, mut count) =
             (SparseBatch::default(), Vec::new(), u64::MAX, 0);
-        self.read(plan, &mut |batch, _| {
+        let warnings = self.read(plan, &mut |batch, _| {
             for row in 0..batch.len() {
                 let key = windlass_common::embedding::mix(count);
                 count += 1;
@@ -119,6 +139,6 @@ impl ExampleSource {
                 keys.retain(|&key| key <= key_max);
             }
         })?;
-        Ok((sample, count))
+        Ok((sample, count, warnings))
     }
 }

@@ -6,8 +6,9 @@ use std::path::{Path, PathBuf};
 use windlass_common::plan::{IndexedFile, Plan};
 
 use super::labels::{LabelKind, LabelStatistics};
-use super::reader::{FileFormat, RowReader};
+use super::reader::{ExampleReader, FileFormat};
 use crate::numbers::CellError;
+use crate::rows::Unlabeled;
 use crate::{DataError, EXAMPLES_MAX};
 
 /// The least number of rows between two positions of the index. It doubles as the data grows.
@@ -30,6 +31,13 @@ pub struct Scan {
     pub features_per_row: u64,
     /// The largest magnitude of a value in a LIBSVM file.
     pub value_max: f32,
+    /// The mean and the largest squared norm of a row's features, with standardized numbers. For a table, the largest
+    /// is that of a row in which one number is extreme.
+    pub squared_norms: [f64; 2],
+    /// The same if numbers are not standardized.
+    pub unscaled_squared_norms: [f64; 2],
+    /// Warnings about the rows that were skipped.
+    pub warnings: Vec<String>,
 }
 
 /// Scans the `files` of the data at `path`. The plan names the features, and which of them are numeric.
@@ -52,6 +60,8 @@ pub fn scan(
         labels: LabelStatistics::default(),
         pairs: 0,
         value_max: 0.0,
+        pair_norms: [0.0; 2],
+        unlabeled: Unlabeled::default(),
     };
     files.iter().try_for_each(|file| scanner.add_file(path, file))?;
     scanner.finish(path, is_regression)
@@ -69,38 +79,45 @@ struct Scanner<'a> {
     /// The number of LIBSVM features, and their largest magnitude.
     pairs: u64,
     value_max: f32,
+    /// The sum and the maximum of the squared norms of LIBSVM rows.
+    pair_norms: [f64; 2],
+    unlabeled: Unlabeled,
 }
 
 impl Scanner<'_> {
     fn add_file(&mut self, path: &Path, file: &Path) -> Result<(), DataError> {
-        let mut reader = RowReader::at_start(FileFormat::detect(file, self.plan, true)?)?;
-        let mut index = vec![reader.position];
-        while reader.advance()? {
+        let mut reader = ExampleReader::at_start(FileFormat::detect(file, self.plan, true)?)?;
+        let mut index = vec![reader.rows.position];
+        while reader.rows.advance()? {
             self.add_row(&mut reader)?;
-            if reader.position.rows.is_multiple_of(self.spacing) {
-                index.push(reader.position);
+            if reader.rows.position.rows.is_multiple_of(self.spacing) {
+                index.push(reader.rows.position);
             }
             if self.rows > self.spacing * POSITIONS_MAX {
                 self.spacing *= 2;
             }
         }
-        index.push(reader.position);
+        index.push(reader.rows.position);
         index.dedup();
+        self.unlabeled.add(&reader.rows.unlabeled);
         if index.len() > 1 {
             let name = file.strip_prefix(path).unwrap_or(file).to_string_lossy().into_owned();
-            self.files.push(IndexedFile { name, sequential: reader.is_sequential, index });
+            self.files.push(IndexedFile { name, sequential: reader.rows.is_sequential(), index });
         }
         Ok(())
     }
 
-    fn add_row(&mut self, reader: &mut RowReader) -> Result<(), DataError> {
+    fn add_row(&mut self, reader: &mut ExampleReader) -> Result<(), DataError> {
         self.rows += 1;
+        let mut norm = 0.0;
         reader.read_pairs(|_, value| {
-            (self.pairs, self.value_max) = (self.pairs + 1, self.value_max.max(value.abs()))
+            (self.pairs, self.value_max) = (self.pairs + 1, self.value_max.max(value.abs()));
+            norm += f64::from(value).powi(2);
         })?;
+        self.pair_norms = [self.pair_norms[0] + norm, self.pair_norms[1].max(norm)];
         let features = reader.format.features.iter().zip(&mut self.columns);
         for ((column, _), moments) in features.filter(|((_, encoder), _)| encoder.is_numeric()) {
-            match reader.numbers.parse(&reader.record[*column], reader.line) {
+            match reader.numbers.parse(&reader.rows.record[*column], reader.rows.line) {
                 Ok(number) => moments.add(number.into()),
                 Err(CellError::Missing) => {}
                 Err(_) => return Err(reader.not_a_number(*column)),
@@ -109,10 +126,28 @@ impl Scanner<'_> {
         self.labels.add(reader)
     }
 
+    fn squared_norms(&self, is_scaled: bool) -> [f64; 2] {
+        if self.columns.is_empty() {
+            return [self.pair_norms[0] / self.rows as f64, self.pair_norms[1]];
+        }
+        let (mut sum, mut excess) = (0.0, 0.0_f64);
+        for column in &self.columns {
+            let ([mean, deviation], [min, max]) = (column.finish(), column.range());
+            let [usual, largest] = match is_scaled {
+                _ if column.count == 0 => [1.0; 2],
+                true if deviation == 0.0 => [0.0; 2],
+                true => [1.0, ((max - mean).max(mean - min) / deviation).powi(2)],
+                false => [mean * mean + deviation * deviation, (min * min).max(max * max)],
+            };
+            (sum, excess) = (sum + usual, excess.max(largest - usual));
+        }
+        [sum, sum + excess]
+    }
+
     fn finish(mut self, path: &Path, is_regression: Option<bool>) -> Result<Scan, DataError> {
         let (schema, file) = (&self.plan.data.schema, path.to_owned());
         if self.rows == 0 {
-            return Err(DataError::Empty { file, what: "examples" });
+            return Err(self.unlabeled.no_examples(path));
         }
         if self.rows > EXAMPLES_MAX {
             return Err(DataError::TooMany { file, what: "examples", found: self.rows, limit: EXAMPLES_MAX });
@@ -125,6 +160,9 @@ impl Scanner<'_> {
             |name: &String| self.plan.hashed().is_some_and(|hashed| hashed.numeric.contains_key(name));
         let numeric = schema.features.iter().zip(&self.columns).filter(|(name, _)| is_numeric(name));
         Ok(Scan {
+            squared_norms: self.squared_norms(true),
+            unscaled_squared_norms: self.squared_norms(false),
+            warnings: Vec::from_iter(self.unlabeled.warning()),
             files: self.files,
             numeric: numeric
                 .map(|(name, moments)| (name.clone(), moments.finish().map(|x| x as f32)))
@@ -145,6 +183,8 @@ pub(super) struct RunningMoments {
     first: Option<f64>,
     sum: f64,
     squares: f64,
+    /// The least and the greatest difference.
+    extremes: [f64; 2],
 }
 
 impl RunningMoments {
@@ -153,6 +193,12 @@ impl RunningMoments {
         self.count += 1;
         self.sum += distance;
         self.squares += distance * distance;
+        self.extremes = [self.extremes[0].min(distance), self.extremes[1].max(distance)];
+    }
+
+    /// The least and the greatest number.
+    fn range(&self) -> [f64; 2] {
+        self.extremes.map(|distance| self.first.unwrap_or(0.0) + distance)
     }
 
     /// The mean and the standard deviation.

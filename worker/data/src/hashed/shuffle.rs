@@ -57,8 +57,7 @@ pub fn part_size(plan: &Plan, part: u32, parts: u32) -> u64 {
 }
 
 /// An endless sequence of the examples in some parts, in which each occurs once per epoch.
-#[allow(missing_debug_implementations, reason = "it holds open files")]
-pub struct ShuffledStream<'a> {
+pub(super) struct ShuffledStream<'a> {
     seed: u64,
     /// Distinguishes the order from that of other streams.
     first_part: u32,
@@ -75,7 +74,7 @@ pub struct ShuffledStream<'a> {
 
 impl<'a> ShuffledStream<'a> {
     /// The stream of the parts `own`, out of `parts`. Each part must have an example.
-    pub fn new(files: &Rc<TrainingFiles<'a>>, own: &[u32], parts: u32) -> Self {
+    pub(super) fn new(files: &Rc<TrainingFiles<'a>>, own: &[u32], parts: u32) -> Self {
         let plan = files.plan;
         let (count, examples) = (stripe_count(plan, parts), plan.data.train_examples);
         let start = |stripe: u64| stripe * (examples / count) + stripe.min(examples % count);
@@ -99,12 +98,16 @@ impl<'a> ShuffledStream<'a> {
     }
 
     /// The number of examples in one epoch.
-    pub fn epoch_len(&self) -> u64 {
+    pub(super) fn epoch_len(&self) -> u64 {
         self.fill_starts[self.fill_starts.len() - 1]
     }
 
     /// Replaces the contents of a batch with the examples at these positions.
-    pub fn read(&mut self, mut positions: Range<u64>, batch: &mut SparseBatch) -> Result<(), DataError> {
+    pub(super) fn read(
+        &mut self,
+        mut positions: Range<u64>,
+        batch: &mut SparseBatch,
+    ) -> Result<(), DataError> {
         batch.clear();
         while !positions.is_empty() {
             let (epoch, offset) = (positions.start / self.epoch_len(), positions.start % self.epoch_len());

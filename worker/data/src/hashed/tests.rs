@@ -6,6 +6,7 @@ use std::path::Path;
 use flate2::write::GzEncoder;
 use windlass_common::plan::HashedSchema;
 
+use super::shuffle::ShuffledStream;
 use super::*;
 use crate::TextFiles;
 
@@ -105,7 +106,7 @@ fn a_changed_or_truncated_copy_is_rejected() {
 fn a_bad_line_is_named_by_file_and_number() {
     let line = table(0..900).lines().count() + 1;
     for (bad, ending) in
-        [("a,1,2", "\n"), ("a,oops", "\r\n"), ("a,", "\r"), ("site,label", "\n"), ("\"a,1", "\r\n")]
+        [("a,1,2", "\n"), ("a,oops", "\r\n"), ("a,x", "\r"), ("site,label", "\n"), ("\"a,1", "\r\n")]
     {
         let text = format!("{}{bad}\na,1\n", table(0..900)).replace('\n', ending);
         let error = planned(tempfile::tempdir().unwrap().path(), &[table(0..9).into(), gzip(&text)])

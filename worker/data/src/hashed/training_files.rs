@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use windlass_common::plan::{IndexedFile, Plan};
 
-use super::reader::{FileFormat, RowReader};
+use super::reader::{ExampleReader, FileFormat};
 use crate::DataError;
 
 /// A copy of the files that a plan has indexed.
@@ -39,9 +39,9 @@ impl<'a> TrainingFiles<'a> {
         for (file, &start) in self.files.iter().zip(&self.starts) {
             let mut open = self.open(start)?;
             (0..file.end().rows).try_for_each(|_| open.advance())?;
-            if open.reader.advance()? {
+            if open.reader.rows.advance()? {
                 let hint = "pass the original data with `--data`, or start a new run with `--init-from`";
-                return Err(open.reader.error("the file has grown since the run was planned".into(), hint));
+                return Err(open.reader.rows.error("the file has grown since the run was planned", hint));
             }
         }
         Ok(())
@@ -65,7 +65,7 @@ impl<'a> TrainingFiles<'a> {
         };
         let next = file.index.partition_point(|position| start + position.rows <= row);
         Ok(OpenFile {
-            reader: RowReader::at(Rc::clone(format), file.index[next - 1])?,
+            reader: ExampleReader::at(Rc::clone(format), file.index[next - 1])?,
             path,
             file,
             start,
@@ -82,13 +82,13 @@ pub(super) struct RowCursor<'a> {
 
 impl RowCursor<'_> {
     /// Returns a reader whose current row is `row`.
-    pub(super) fn read(&mut self, row: u64) -> Result<&mut RowReader, DataError> {
+    pub(super) fn read(&mut self, row: u64) -> Result<&mut ExampleReader, DataError> {
         if self.open.as_ref().is_none_or(|open| !open.leads_to(row)) {
             self.close()?;
             self.open = Some(self.files.open(row)?);
         }
         let open = self.open.as_mut().expect("a file was opened above");
-        while open.start + open.reader.position.rows <= row {
+        while open.start + open.reader.rows.position.rows <= row {
             open.advance()?;
         }
         Ok(&mut open.reader)
@@ -97,7 +97,7 @@ impl RowCursor<'_> {
     /// Reads on to the next indexed position, which verifies the rows since the last one.
     pub(super) fn close(&mut self) -> Result<(), DataError> {
         let Some(mut open) = self.open.take() else { return Ok(()) };
-        while open.reader.position != open.file.index[open.next - 1] {
+        while open.reader.rows.position != open.file.index[open.next - 1] {
             open.advance()?;
         }
         Ok(())
@@ -105,7 +105,7 @@ impl RowCursor<'_> {
 }
 
 struct OpenFile<'a> {
-    reader: RowReader,
+    reader: ExampleReader,
     path: PathBuf,
     file: &'a IndexedFile,
     /// The number of rows in earlier files.
@@ -117,20 +117,20 @@ struct OpenFile<'a> {
 impl OpenFile<'_> {
     /// Whether reading on is the best way to reach a row.
     fn leads_to(&self, row: u64) -> bool {
-        let near = self.file.index.get(self.next + 1).filter(|_| !self.reader.is_sequential);
+        let near = self.file.index.get(self.next + 1).filter(|_| !self.reader.rows.is_sequential());
         let end = near.map_or(self.file.end().rows, |position| position.rows);
-        (self.start + self.reader.position.rows..self.start + end).contains(&row)
+        (self.start + self.reader.rows.position.rows..self.start + end).contains(&row)
     }
 
     fn advance(&mut self) -> Result<(), DataError> {
         let expected = self.file.index[self.next];
-        let has_row = match self.reader.advance() {
+        let has_row = match self.reader.rows.advance() {
             Err(error @ DataError::Read { .. }) => return Err(error),
             // The scan has found every row valid.
             advanced => advanced.unwrap_or(false),
         };
-        let has_arrived = self.reader.position.rows == expected.rows;
-        if !has_row || has_arrived && self.reader.position != expected {
+        let has_arrived = self.reader.rows.position.rows == expected.rows;
+        if !has_row || has_arrived && self.reader.rows.position != expected {
             let problem =
                 format!("up to line {}, this is not the data that the run was planned with", expected.lines);
             return Err(DataError::invalid(

@@ -41,7 +41,7 @@ mod tests {
         assert_eq!(
             error(Some(&groups), "writer", 4),
             "column writer has 3 distinct values in the training data, but there are 4 clients; hint: \
-             partition column:writer requires `--clients 3`"
+             omit `--clients`, or pass `--clients 3`"
         );
         for other in [error(Some(&groups), "hand", 3), error(None, "hand", 3)] {
             assert_eq!(other, "partition column:hand requires CSV data with a column hand");

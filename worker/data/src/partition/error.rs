@@ -33,7 +33,7 @@ pub enum DataPartitionError {
     NoColumn { column: String },
     #[error(
         "column {column} has {values} distinct values in the training data, but there are {clients} \
-         clients; hint: partition column:{column} requires `--clients {values}`"
+         clients; hint: omit `--clients`, or pass `--clients {values}`"
     )]
     ColumnClients { column: String, values: usize, clients: usize },
     #[error(

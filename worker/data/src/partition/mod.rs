@@ -24,7 +24,7 @@ pub use hold_out::hold_out;
 pub use iid::partition_iid;
 pub use noise::FeatureNoise;
 
-use super::Dataset;
+use super::{Dataset, Groups};
 
 // Aliases for backward compatibility.
 #[doc(hidden)]
@@ -66,10 +66,21 @@ pub fn partition_dataset(
     train: &Dataset,
     clients: u32,
 ) -> Result<ClientPartitions, DataPartitionError> {
-    partition.check(clients, train.len() as u64)?;
-    let (labels, classes, count) = (train.labels(), train.classes(), clients as usize);
+    partition_labels(partition, seed, (train.labels(), train.classes()), train.groups(), clients)
+}
+
+/// Like [`partition_dataset`], given the examples' labels with the number of classes, and their groups.
+pub(crate) fn partition_labels(
+    partition: &Partition,
+    seed: u64,
+    (labels, classes): (&[u32], usize),
+    groups: Option<&Groups>,
+    clients: u32,
+) -> Result<ClientPartitions, DataPartitionError> {
+    partition.check(clients, labels.len() as u64)?;
+    let count = clients as usize;
     let partitions = match partition {
-        Partition::Iid => partition_iid(seed, train.len(), count),
+        Partition::Iid => partition_iid(seed, labels.len(), count),
         Partition::Shards { per_client } => shards::partition(seed, labels, count, *per_client as usize),
         Partition::Dirichlet { alpha } => {
             let mut partitions = dirichlet::partition(seed, labels, classes, count, *alpha);
@@ -81,12 +92,12 @@ pub fn partition_dataset(
                 DataPartitionError::Draws { partition: partition.clone(), clients, reached }
             })?
         }
-        Partition::Lognormal { sigma } => lognormal::partition(seed, train.len(), count, *sigma),
+        Partition::Lognormal { sigma } => lognormal::partition(seed, labels.len(), count, *sigma),
         Partition::Labels { per_client } => {
-            check_labels(*per_client, clients, labels_present(train))?;
+            check_labels(*per_client, clients, labels_present(labels, classes))?;
             labels::partition(seed, labels, classes, count, *per_client as usize)
         }
-        Partition::Column { column } => column::partition(train.groups(), column, count)?,
+        Partition::Column { column } => column::partition(groups, column, count)?,
         Partition::Own => return Err(DataPartitionError::Own),
     };
     if let Some(client) = partitions.iter().position(Vec::is_empty) {
@@ -101,9 +112,9 @@ fn sort_each(mut clients: Vec<Vec<u32>>) -> Vec<Vec<u32>> {
     clients
 }
 
-fn labels_present(train: &Dataset) -> usize {
-    let mut present = vec![false; train.classes()];
-    train.labels().iter().for_each(|&label| present[label as usize] = true);
+fn labels_present(labels: &[u32], classes: usize) -> usize {
+    let mut present = vec![false; classes];
+    labels.iter().for_each(|&label| present[label as usize] = true);
     present.into_iter().filter(|&present| present).count()
 }
 

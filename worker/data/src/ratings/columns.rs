@@ -4,11 +4,11 @@ use std::path::Path;
 
 use windlass_common::plan::{RatingColumns, RatingSchema};
 
-use super::records::RatingRecords;
+use super::ratings_error;
 use crate::DataError;
+use crate::layout::FileLayout;
 use crate::names::NameIndex;
 use crate::table::quote;
-use crate::text::decode;
 
 /// The column roles, each with its conventional [normalized](normalize) column names, starting with the most
 /// specific.
@@ -31,7 +31,7 @@ const LISTED_CHARS_MAX: usize = 200;
 /// Returns the value of [`RatingSchema::header`] for a training file. Errors are ignored here, because
 /// reading the ratings reports them.
 pub fn read_header(file: &Path, columns: &RatingColumns) -> Vec<String> {
-    let found = first_record(file).and_then(|records| ColumnPositions::find(&records, columns, true).ok());
+    let found = FirstRow::read(file).and_then(|row| ColumnPositions::find(&row, columns, true)).ok();
     found.filter(|found| found.has_header).map(|found| found.fields).unwrap_or_default()
 }
 
@@ -42,7 +42,7 @@ pub fn read_header(file: &Path, columns: &RatingColumns) -> Vec<String> {
 /// that the layouts differ. An unreadable `file` is not an error here, because reading its ratings reports
 /// the problem.
 pub fn adapt_columns(schema: &RatingSchema, file: &Path) -> RatingColumns {
-    let fields = first_record(file).map(|records| fields_of(&records)).unwrap_or_default();
+    let fields = FirstRow::read(file).map(|row| row.fields).unwrap_or_default();
     let RatingSchema { columns, header: names, .. } = schema;
     let flags = [&columns.user, &columns.item, &columns.rating].map(Option::as_deref);
     let usual = |role| {
@@ -87,6 +87,27 @@ pub fn adapt_columns(schema: &RatingSchema, file: &Path) -> RatingColumns {
     RatingColumns { user, item, rating }
 }
 
+/// The first row of a file below any title, which may be its header.
+pub(super) struct FirstRow<'a> {
+    file: &'a Path,
+    pub(super) layout: FileLayout,
+    pub(super) fields: Vec<String>,
+    line: u64,
+}
+
+impl<'a> FirstRow<'a> {
+    pub(super) fn read(file: &'a Path) -> Result<Self, DataError> {
+        let layout = FileLayout::read(file, None)?;
+        let (fields, line) = layout.first_row(file)?.unwrap_or_default();
+        Ok(Self { file, layout, fields, line })
+    }
+
+    /// An error that points to this row.
+    pub(super) fn error(&self, problem: impl Into<String>, hint: impl Into<String>) -> DataError {
+        ratings_error(self.file, Some(self.line).filter(|&line| line > 0), problem, hint)
+    }
+}
+
 /// The zero-based positions of the user, item and rating columns in a file.
 pub(super) struct ColumnPositions {
     pub(super) user: usize,
@@ -99,13 +120,13 @@ pub(super) struct ColumnPositions {
 }
 
 impl ColumnPositions {
-    /// Locates the columns and detects whether the file has a header. `records` must be at its first record.
+    /// Locates the columns and detects whether the file has a header.
     pub(super) fn find(
-        records: &RatingRecords<'_>,
+        row: &FirstRow<'_>,
         columns: &RatingColumns,
         needs_rating: bool,
     ) -> Result<Self, DataError> {
-        let fields = fields_of(records);
+        let fields = row.fields.clone();
         let flags = [&columns.user, &columns.item, &columns.rating].map(Option::as_deref);
         let numbered = flags.map(|flag| parse_position(flag?));
         let named =
@@ -113,18 +134,19 @@ impl ColumnPositions {
         // A single matching name does not prove that this is a header, because it may be an id such as
         // `user`. A word in the rating column can only be a column name.
         let is_word = |field: &String| field.starts_with(char::is_alphabetic);
-        let has_header = named.iter().flatten().count() > 1
+        let has_header = row.layout.is_parquet
+            || named.iter().flatten().count() > 1
             || fields.get(numbered[RATING].or(named[RATING]).unwrap_or(RATING)).is_some_and(is_word);
         let position = |role: usize| {
             let by_default = flags[role].is_none().then_some(role);
             (numbered[role].or(if has_header { named[role] } else { by_default }))
                 .filter(|&position| position < fields.len())
-                .ok_or_else(|| missing_column_error(records, &fields, role, flags[role]))
+                .ok_or_else(|| missing_column_error(row, role, flags[role]))
         };
         let (user, item, rating) =
             (position(0)?, position(1)?, needs_rating.then(|| position(RATING)).transpose()?);
         if user == item || rating == Some(user) || rating == Some(item) {
-            return Err(records.error(
+            return Err(row.error(
                 "the users, the items and the ratings must be in different columns",
                 "train with all of `--user-column`, `--item-column` and `--rating-column`",
             ));
@@ -133,7 +155,7 @@ impl ColumnPositions {
             if let Some(position) = position.filter(|_| has_header && numbered[role].is_none())
                 && fields.iter().filter(|&field| *field == fields[position]).count() > 1
             {
-                return Err(records.error(
+                return Err(row.error(
                     format!("several columns are named {:?}", quote(&fields[position])),
                     format!("rename one, or train with `--{}-column` and a position from 1", ROLES[role].0),
                 ));
@@ -143,19 +165,12 @@ impl ColumnPositions {
             && flags[ITEM].is_none()
             && let Some(rival) = find_competing_id_column(&fields, item, &[Some(user), rating])
         {
-            return Err(records.error(
+            return Err(row.error(
                 format!("the items may be in {:?} or in {:?}", quote(rival), quote(&fields[item])),
                 "train with `--item-column` to choose one, or remove the other column",
             ));
         }
         Ok(Self { user, item, rating, has_header, fields })
-    }
-
-    /// Whether the current record has the header's names in any order, as it does in concatenated files.
-    pub(super) fn is_header(&self, records: &RatingRecords<'_>) -> bool {
-        let is_name =
-            |field: &str| self.fields.iter().any(|name| name == field.trim_start_matches('\u{feff}'));
-        self.has_header && records.record.iter().all(|field| is_name(&decode(field)))
     }
 
     pub(super) fn describe(&self) -> String {
@@ -166,17 +181,6 @@ impl ColumnPositions {
         });
         Vec::from_iter(described).join(", ")
     }
-}
-
-/// Opens `file` and advances to its first record. Returns `None` on errors, and for a pipe, which can be read
-/// only once.
-fn first_record(file: &Path) -> Option<RatingRecords<'_>> {
-    let mut records = file.is_file().then(|| RatingRecords::open(file))?.ok()?;
-    records.advance().ok()?.then_some(records)
-}
-
-fn fields_of(records: &RatingRecords<'_>) -> Vec<String> {
-    records.record.iter().map(|field| decode(field).into_owned()).collect()
 }
 
 fn parse_position(flag: &str) -> Option<usize> {
@@ -219,14 +223,9 @@ fn normalize(name: &str) -> String {
         .collect()
 }
 
-fn missing_column_error(
-    records: &RatingRecords<'_>,
-    fields: &[String],
-    role: usize,
-    flag: Option<&str>,
-) -> DataError {
+fn missing_column_error(row: &FirstRow<'_>, role: usize, flag: Option<&str>) -> DataError {
     let (name, listed) =
-        (ROLES[role].0, String::from_iter(format!("{fields:?}").chars().take(LISTED_CHARS_MAX)));
+        (ROLES[role].0, String::from_iter(format!("{:?}", row.fields).chars().take(LISTED_CHARS_MAX)));
     let sought = flag.map_or_else(String::new, |flag| format!(" {flag:?}"));
     let expected = flag.filter(|flag| parse_position(flag).is_none()).unwrap_or(name);
     let limitation = match (role, flag) {
@@ -235,7 +234,7 @@ fn missing_column_error(
         }
         _ => "",
     };
-    records.error(
+    row.error(
         format!("found no {name} column{sought} among {listed}"),
         format!(
             "{limitation}name the column {expected:?} in a header line, or train with `--{name}-column`, \

@@ -2,7 +2,6 @@
 
 mod columns;
 mod reader;
-mod records;
 
 use std::path::{Path, PathBuf};
 
@@ -10,8 +9,10 @@ use bytemuck::cast_slice;
 use windlass_common::plan::{Plan, RatingColumns, RatingScale, RatingSchema};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
+use super::files::find_split_file;
+use super::rows::Unlabeled;
 use super::split::hold_out;
-use super::{DataError, table};
+use super::{DataError, EXAMPLES_MAX, TextFiles};
 pub use columns::{adapt_columns, read_header};
 pub use reader::{RatingReader, RatingRow};
 
@@ -44,13 +45,33 @@ impl Ratings {
     /// # Errors
     /// If the file is malformed or has no ratings.
     pub fn read(file: &Path, columns: &RatingColumns) -> Result<Self, DataError> {
-        let (mut reader, mut ratings) = (RatingReader::open(file, columns)?, Self::default());
-        while let Some(RatingRow { user, item, rating }) = reader.next_row()? {
-            ratings.users.push(key_of(&user));
-            ratings.items.push(key_of(&item));
-            ratings.values.extend(rating);
+        Ok(Self::read_parts(&[file.to_owned()], columns)?.0)
+    }
+
+    /// Reads all ratings of some files, and returns warnings about the rows that were skipped. `columns` are those of
+    /// the first file.
+    ///
+    /// # Errors
+    /// If a file is malformed, or none has ratings.
+    pub fn read_parts(files: &[PathBuf], columns: &RatingColumns) -> Result<(Self, Vec<String>), DataError> {
+        let (mut ratings, mut unlabeled) = (Self::default(), Unlabeled::default());
+        for_each_part(files, columns, true, |reader| {
+            while let Some(RatingRow { user, item, rating }) = reader.next_row()? {
+                ratings.users.push(key_of(&user));
+                ratings.items.push(key_of(&item));
+                ratings.values.extend(rating);
+                if ratings.values.len() as u64 > EXAMPLES_MAX {
+                    let (file, found) = (files[0].clone(), EXAMPLES_MAX + 1);
+                    return Err(DataError::TooMany { file, what: "ratings", found, limit: EXAMPLES_MAX });
+                }
+            }
+            unlabeled.add(reader.unlabeled());
+            Ok(())
+        })?;
+        if ratings.values.is_empty() {
+            return Err(no_ratings_error(&files[0]));
         }
-        if ratings.values.is_empty() { Err(no_ratings_error(file)) } else { Ok(ratings) }
+        Ok((ratings, Vec::from_iter(unlabeled.warning())))
     }
 
     /// The ratings at these positions.
@@ -102,7 +123,7 @@ impl Ratings {
 
     /// Removes and returns `count` ratings. The selection depends only on `count` and the number of ratings.
     fn hold_out(&mut self, count: usize) -> Self {
-        // The limit on the size of a file keeps the number of ratings below 2^32.
+        // Reading keeps the number of ratings below 2^32.
         let (held, rest) = hold_out(self.values.len() as u32, count);
         let held = self.subset(&held);
         *self = self.subset(&rest);
@@ -110,7 +131,36 @@ impl Ratings {
     }
 }
 
-/// The files that hold a run's ratings.
+/// Calls `visit` with a reader for each file that is not empty. `columns` are those of the first file, and the others
+/// may have theirs in another order.
+///
+/// # Errors
+/// If a file is unreadable or lacks a column, and those of `visit`.
+pub fn for_each_part(
+    files: &[PathBuf],
+    columns: &RatingColumns,
+    needs_rating: bool,
+    mut visit: impl FnMut(&mut RatingReader<'_>) -> Result<(), DataError>,
+) -> Result<(), DataError> {
+    let header = files.first().map(|file| read_header(file, columns)).unwrap_or_default();
+    let first = RatingSchema { columns: columns.clone(), header, ..RatingSchema::default() };
+    for (index, file) in files.iter().enumerate() {
+        let columns = if index == 0 { columns.clone() } else { adapt_columns(&first, file) };
+        RatingReader::new(file, &columns, needs_rating)?.iter_mut().try_for_each(&mut visit)?;
+    }
+    Ok(())
+}
+
+/// The files of a run's ratings at `path`.
+///
+/// # Errors
+/// If there are none.
+pub fn rating_files(path: &Path, schema: &RatingSchema) -> Result<TextFiles, DataError> {
+    TextFiles::require(path, schema.test_path.as_deref().map(Path::new))
+}
+
+/// The two files that hold a run's ratings. Released programs may use this instead of [`rating_files`].
+#[doc(hidden)]
 #[derive(Debug)]
 pub struct RatingFiles {
     /// The training ratings.
@@ -148,7 +198,7 @@ impl RatingFiles {
                 "pass the ratings file itself",
             )
         };
-        table::find_split_file(directory, part)?.ok_or_else(missing)
+        find_split_file(directory, part)?.ok_or_else(missing)
     }
 }
 
@@ -161,6 +211,8 @@ pub struct RatingData {
     pub validation: Option<Ratings>,
     /// The test ratings.
     pub test: TestRatings,
+    /// Warnings about the rows of the training files that were skipped.
+    pub warnings: Vec<String>,
 }
 
 /// The test ratings. A separate file is read on demand, so workers do not need it.
@@ -168,7 +220,7 @@ pub struct RatingData {
 pub enum TestRatings {
     /// Ratings that were held out of the training file.
     HeldOut(Ratings),
-    /// A separate file, with its columns.
+    /// A separate file, or a directory with test files, with the columns of the first.
     File(PathBuf, RatingColumns),
 }
 
@@ -178,9 +230,17 @@ impl TestRatings {
     /// # Errors
     /// In the same cases as [`Ratings::read`].
     pub fn load(self) -> Result<Ratings, DataError> {
+        Ok(self.load_with_warnings()?.0)
+    }
+
+    /// Like [`Self::load`], but also returns warnings about the rows that were skipped.
+    ///
+    /// # Errors
+    /// In the same cases as [`Ratings::read`].
+    pub fn load_with_warnings(self) -> Result<(Ratings, Vec<String>), DataError> {
         match self {
-            Self::HeldOut(ratings) => Ok(ratings),
-            Self::File(file, columns) => Ratings::read(&file, &columns),
+            Self::HeldOut(ratings) => Ok((ratings, Vec::new())),
+            Self::File(path, columns) => Ratings::read_parts(&TextFiles::of_test(&path)?, &columns),
         }
     }
 }
@@ -191,26 +251,27 @@ impl RatingData {
     /// # Errors
     /// If a file is malformed, has too few ratings, or does not match the plan's fingerprint.
     pub fn load(plan: &Plan, schema: &RatingSchema, path: &Path) -> Result<Self, DataError> {
-        let files = RatingFiles::find(path, schema)?;
-        let mut train = Ratings::read(&files.train, &adapt_columns(schema, &files.train))?;
-        let test = match (files.test, train.values.len()) {
-            (Some(file), _) => {
-                let columns = adapt_columns(schema, &file);
-                TestRatings::File(file, columns)
+        let files = rating_files(path, schema)?;
+        let (mut train, warnings) =
+            Ratings::read_parts(&files.train, &adapt_columns(schema, &files.train[0]))?;
+        let test = match (files.test.first(), train.values.len()) {
+            (Some(first), _) => {
+                let source = schema.test_path.as_ref().map_or(path.to_owned(), PathBuf::from);
+                TestRatings::File(source, adapt_columns(schema, first))
             }
-            (None, 1) => return Err(DataError::TooFewToHoldOut { file: files.train }),
+            (None, 1) => return Err(DataError::TooFewToHoldOut { file: path.to_owned() }),
             (None, count) => TestRatings::HeldOut(train.hold_out(count.div_ceil(TEST_ONE_IN))),
         };
         let (sought, found) = (plan.data.validation, train.values.len());
         if sought >= found as u64 {
-            return Err(DataError::Validation { sought, found, source_path: files.train });
+            return Err(DataError::Validation { sought, found, source_path: path.to_owned() });
         }
         let validation = (sought > 0).then(|| train.hold_out(sought as usize));
         if !plan.data.fingerprint.is_empty() && train.fingerprint() != plan.data.fingerprint {
             let problem = "these are not the ratings that the run was planned with";
             return Err(ratings_error(path, None, problem, "pass the original data with `--data`"));
         }
-        Ok(Self { train, validation, test })
+        Ok(Self { train, validation, test, warnings })
     }
 }
 

@@ -5,12 +5,11 @@ use std::path::Path;
 
 use windlass_common::plan::RatingColumns;
 
-use super::columns::ColumnPositions;
+use super::columns::{ColumnPositions, FirstRow};
 use super::no_ratings_error;
-use super::records::RatingRecords;
 use crate::DataError;
-use crate::columns::find_carried;
-use crate::error::REPEATED_HEADER_HINT;
+use crate::columns::{ColumnRole, find_carried};
+use crate::rows::{RowFormat, RowReader, Unlabeled};
 use crate::text::decode;
 
 /// The largest accepted magnitude of a rating, chosen so that squared errors fit in an f32.
@@ -31,19 +30,17 @@ pub struct RatingRow<'a> {
 
 /// An open ratings file.
 pub struct RatingReader<'a> {
-    /// The underlying reader, which splits the file into records of fields.
-    records: RatingRecords<'a>,
+    file: &'a Path,
+    rows: RowReader,
     /// The indices of the user, item and rating columns.
     positions: ColumnPositions,
-    /// Whether the current record has yet to be returned.
-    is_pending: bool,
     /// The position of the column that is carried along.
     carried: Option<usize>,
 }
 
 impl std::fmt::Debug for RatingReader<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RatingReader").field("file", &self.records.file).finish_non_exhaustive()
+        f.debug_struct("RatingReader").field("file", &self.file).finish_non_exhaustive()
     }
 }
 
@@ -53,14 +50,7 @@ impl<'a> RatingReader<'a> {
     /// # Errors
     /// If the file is unreadable or empty, or lacks a column.
     pub fn open(file: &'a Path, columns: &RatingColumns) -> Result<Self, DataError> {
-        let reader = Self::new(file, columns, true)?;
-        if !reader.has_header() && columns.rating.is_none() && reader.rating()? >= Some(TIMESTAMP_MIN) {
-            return Err(reader.records.error(
-                "the third column looks like a timestamp, not a rating",
-                "mf needs explicit ratings, so pass their position with `--rating-column`",
-            ));
-        }
-        Ok(reader)
+        Self::new(file, columns, true)?.ok_or_else(|| no_ratings_error(file))
     }
 
     /// Opens a file like [`open`](Self::open), but reads only the users and the items.
@@ -68,7 +58,7 @@ impl<'a> RatingReader<'a> {
     /// # Errors
     /// If the file is unreadable or empty, or lacks the user or item column.
     pub fn open_pairs(file: &'a Path, columns: &RatingColumns) -> Result<Self, DataError> {
-        Self::new(file, columns, false)
+        Self::new(file, columns, false)?.ok_or_else(|| no_ratings_error(file))
     }
 
     /// Whether the first line has column names.
@@ -90,47 +80,71 @@ impl<'a> RatingReader<'a> {
             if self.has_header() { field.clone() } else { format!("column {}", position + 1) }
         };
         let names = Vec::from_iter(self.positions.fields.iter().enumerate().map(name));
-        self.carried = Some(find_carried(self.records.file, &names, flag)?);
+        self.carried = Some(find_carried(self.file, &names, flag)?);
         Ok(())
     }
 
     /// The current row's cell of the column that is carried along.
     pub fn carried_cell(&self) -> Option<String> {
-        self.carried.map(|position| decode(&self.records.record[position]).into_owned())
+        self.carried.map(|position| self.rows.cell(position))
     }
 
-    /// The next row; `None` at the end of the file.
+    /// The next row; `None` at the end of the file. If ratings are read, rows without one are skipped.
     ///
     /// # Errors
     /// If the row is malformed. The error names its line.
     pub fn next_row(&mut self) -> Result<Option<RatingRow<'_>>, DataError> {
-        if !std::mem::take(&mut self.is_pending) && !self.records.advance()? {
+        if !self.rows.advance()? {
             return Ok(None);
         }
-        if self.positions.is_header(&self.records) {
-            return Err(self.records.error("the header is repeated", REPEATED_HEADER_HINT));
+        if self.rows.is_header() {
+            return Err(self.rows.repeated_header());
         }
         let (user, item) =
             (self.field(self.positions.user, "user")?, self.field(self.positions.item, "item")?);
         Ok(Some(RatingRow { user, item, rating: self.rating()? }))
     }
 
-    fn new(file: &'a Path, columns: &RatingColumns, needs_rating: bool) -> Result<Self, DataError> {
-        let mut records = RatingRecords::open(file)?;
-        if !records.advance()? {
-            return Err(no_ratings_error(file));
+    pub(super) fn unlabeled(&self) -> &Unlabeled {
+        &self.rows.unlabeled
+    }
+
+    /// Returns `None` if the file has no text at all.
+    pub(super) fn new(
+        file: &'a Path,
+        columns: &RatingColumns,
+        needs_rating: bool,
+    ) -> Result<Option<Self>, DataError> {
+        let first = FirstRow::read(file)?;
+        if first.fields.is_empty() {
+            return Ok(None);
         }
-        let positions = ColumnPositions::find(&records, columns, needs_rating)?;
-        Ok(Self { is_pending: !positions.has_header, records, positions, carried: None })
+        let positions = ColumnPositions::find(&first, columns, needs_rating)?;
+        let is_timestamp =
+            |column: usize| first.fields[column].parse().is_ok_and(|number: f32| number >= TIMESTAMP_MIN);
+        if !positions.has_header && columns.rating.is_none() && positions.rating.is_some_and(is_timestamp) {
+            return Err(first.error(
+                "the third column looks like a timestamp, not a rating",
+                "mf needs explicit ratings, so pass their position with `--rating-column`",
+            ));
+        }
+        let mut layout = first.layout.with_header(positions.has_header.then_some(&first.fields));
+        // Other columns are ignored, whether or not they have a name.
+        let name = |(field, number): (&String, u32)| {
+            if field.is_empty() { format!("column {number}") } else { field.clone() }
+        };
+        layout.names = first.fields.iter().zip(1..).map(name).collect();
+        let mut roles = vec![ColumnRole::Dropped; layout.names.len()];
+        (roles[positions.user], roles[positions.item]) = (ColumnRole::Feature(0), ColumnRole::Feature(1));
+        positions.rating.into_iter().for_each(|column| roles[column] = ColumnRole::Label);
+        let rows = RowReader::at_start(RowFormat::new(file, layout, &roles, Some(&[]))?)?;
+        Ok(Some(Self { file, rows, positions, carried: None }))
     }
 
     fn field(&self, position: usize, role: &str) -> Result<Cow<'_, str>, DataError> {
-        match decode(&self.records.record[position]) {
+        match decode(&self.rows.record[position]) {
             field if field.is_empty() => {
-                Err(self.records.error(format!("the {role} is missing"), "fill it in, or remove the line"))
-            }
-            field if field.contains('\n') => {
-                Err(self.records.error("a quote is not closed", "close or remove it"))
+                Err(self.rows.error(format!("the {role} is missing"), "fill it in, or remove the line"))
             }
             field => Ok(field),
         }
@@ -147,7 +161,7 @@ impl<'a> RatingReader<'a> {
         };
         match number {
             Ok(rating) if rating.abs() <= RATING_MAX => Ok(Some(rating)),
-            _ => Err(self.records.error(
+            _ => Err(self.rows.error(
                 format!("{field:?} is not a valid rating"),
                 "write a number such as 4 or 3.5, or choose another `--rating-column`",
             )),

@@ -55,7 +55,7 @@ fn load_with_schema(bytes: impl AsRef<[u8]>, schema: &Schema) -> Result<Data, Da
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("some.csv");
     std::fs::write(&file, bytes).unwrap();
-    let (train, test, names) = load_with_holdout(&file, ColumnOptions { schema, ..LABEL_ONLY })?;
+    let (train, test, names) = load_with_holdout(&[file], ColumnOptions { schema, ..LABEL_ONLY })?;
     Ok(Data { train, test, source: PathBuf::new(), names })
 }
 
@@ -125,7 +125,7 @@ fn labels_are_the_same_numbers_in_both_files() {
     let write = |name: &str, text: &str| {
         let path = directory.path().join(name);
         std::fs::write(&path, text).unwrap();
-        path
+        [path]
     };
     let train = write("train.csv", "a,label\n1,0\n2,1\n3,2\n");
     let test = write("test.csv", "LABEL;A\n2,0;3,5\n0,0;1,5\n");
@@ -153,9 +153,9 @@ fn ambiguous_input_is_reported_with_its_line() {
              with --drop-column \"a\""
         );
         let text = "a,label\n\n1,x\n2,\"y\n3,z\n4,x\n".replace('\n', line_end);
-        assert_eq!(error(&text), " line 4: a quote is not closed on this line");
+        assert_eq!(error(&text), " line 4: a quote is not closed on this line; hint: close or remove it");
         let text = "a,label\n1,x\n2,\"y\n".replace('\n', line_end);
-        assert_eq!(error(&text), " line 3: a quote is not closed on this line");
+        assert_eq!(error(&text), " line 3: a quote is not closed on this line; hint: close or remove it");
     }
     assert!(error("a,label\n1,5,x\n").contains("line 2 has 3 cells, but the header has 2"));
     assert!(error("PK\u{3}\u{4}...").contains(" is a workbook or an archive"));
@@ -227,10 +227,17 @@ fn a_schema_names_classes_and_columns() {
 }
 
 #[test]
-fn cell_may_contain_line_breaks_but_not_rows() {
+fn a_quoted_cell_may_contain_anything_but_a_stray_quote_may_not() {
+    for cell in ["a,b,c,d,e\nf,g,h,i", "ends with a break\n", "\"\"a\"\",b,c,d\n\"\"e\"\""] {
+        let data = load_bytes(plain_csv().replace("setosa", &format!("\"{cell}\""))).unwrap();
+        assert_eq!(data.train.len() + data.test.len(), ROWS.len(), "{cell}");
+    }
     let broken = load_bytes(plain_csv().replace("setosa", "\"Iris,\r\nsetosa\"")).unwrap();
     assert!(broken.names.classes.contains(&"Iris,\nsetosa".to_owned()));
     assert_eq!(broken.train.len() + broken.test.len(), ROWS.len());
     let stray = load_bytes(plain_csv().replace("setosa", "\"setosa")).unwrap_err().to_string();
-    assert!(stray.ends_with("line 2: a quote is not closed on this line"), "{stray}");
+    assert!(
+        stray.ends_with("line 2: a quote is not closed on this line; hint: close or remove it"),
+        "{stray}"
+    );
 }

@@ -27,32 +27,31 @@ pub(super) const LABEL_ONLY: ColumnOptions<'static> = ColumnOptions {
     carried: None,
     schema: &EMPTY_SCHEMA,
     merges_numeric_labels: true,
+    skips_missing_labels: true,
 };
 /// Like `LABEL_ONLY`, but the column `writer` identifies each example's client.
 const GROUPED_BY_WRITER: ColumnOptions<'static> = ColumnOptions { group: Some("writer"), ..LABEL_ONLY };
 
-fn read(text: impl AsRef<[u8]>) -> Result<CsvTable, DataError> {
+fn read(text: impl AsRef<[u8]>) -> Result<CsvTable, String> {
     read_columns(text, LABEL_ONLY)
 }
 
-fn read_columns(text: impl AsRef<[u8]>, columns: ColumnOptions<'_>) -> Result<CsvTable, DataError> {
-    let (name, bytes) = (Path::new("some.csv"), text.as_ref());
-    CsvTable::read(
-        name,
-        || FileSource::new(name, bytes, bytes.len() as u64),
-        columns,
-        FileRole { has_owners: true, has_labels: true, expected: None },
-    )
+fn read_columns(text: impl AsRef<[u8]>, columns: ColumnOptions<'_>) -> Result<CsvTable, String> {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("some.csv");
+    std::fs::write(&file, text).unwrap();
+    CsvTable::open(&[file], columns, FileRole { has_owners: true, has_labels: true, expected: None })
+        .map_err(|error| error.to_string().replace(&format!("{}/", directory.path().display()), ""))
 }
 
 fn error(text: impl AsRef<[u8]>) -> String {
-    read(text).unwrap_err().to_string()
+    read(text).unwrap_err()
 }
 
-fn write(directory: &Path, name: &str, text: &str) -> PathBuf {
+fn write(directory: &Path, name: &str, text: &str) -> [PathBuf; 1] {
     let path = directory.join(name);
     std::fs::write(&path, text).unwrap();
-    path
+    [path]
 }
 
 fn dataset(table: CsvTable) -> Dataset {
@@ -85,22 +84,35 @@ fn errors_report_line_and_column() {
         let found = error(format!("a,label\n{missing},x\n"));
         assert!(found.starts_with("some.csv line 2, column a: the value is missing; "), "{found}");
     }
-    assert_eq!(error("a,label\n1,\n"), "some.csv line 2: the label is empty");
+    assert_eq!(error("a,label\n1,\n"), "some.csv contains no examples that have a label");
     assert_eq!(
         error("a,b\n1,2\n"),
         "some.csv has no column label; its columns are a, b; hint: use --label-column to name the label column"
     );
     assert!(error("a,b,c,d,e,f,g,h,i\n").contains("g, h, i;"));
     assert_eq!(error("label,a,label\n1,2,3\n"), "some.csv has two columns named label");
-    assert_eq!(
-        error("a,label\n1,x\n1\n"),
-        "some.csv is not a CSV file: line 3 has 1 cells, but the header has 2"
+    assert!(
+        error("a,label\n1,x\n1\n")
+            .starts_with("some.csv is not a CSV file: line 3 has 1 cells, but the header has 2;")
     );
     assert_eq!(error("label\nx\n"), "some.csv contains no columns besides the label");
     assert_eq!(error("a,label\n"), "some.csv contains no examples");
     assert_eq!(error(""), "some.csv contains no header row");
     let long = error(format!("a,label\n{},x\n", "9x".repeat(1000)));
     assert!(long.len() < 250, "{long}");
+}
+
+#[test]
+fn a_marker_is_a_missing_label_unless_it_may_be_a_class() {
+    let classes = |labels: &str, columns| {
+        let rows = String::from_iter(labels.split(',').map(|label| format!("1,{label}\n")));
+        read_columns(format!("a,label\n{rows}"), columns).unwrap().labels.sorted().join(",")
+    };
+    assert_eq!(classes("1,NA,,-,none,2,?", LABEL_ONLY), "1,2");
+    assert_eq!(classes("mild,None,NA,null,-,+", LABEL_ONLY), "+,-,None,mild");
+    let schema = &Schema { classes: vec!["EU".into(), "NA".into()], ..Schema::default() };
+    assert_eq!(classes("EU,NA,NaN", ColumnOptions { schema, ..LABEL_ONLY }), "EU,NA");
+    assert_eq!(classes("1,NA", ColumnOptions { skips_missing_labels: false, ..LABEL_ONLY }), "1,NA");
 }
 
 #[test]
@@ -166,7 +178,7 @@ fn group_column_is_read_but_is_not_a_feature() {
     assert_eq!((groups.column.as_str(), &groups.of_example[..]), ("writer", &[1, 0, 1][..]));
     assert_eq!(groups.names, ["9", "10"]);
 
-    let error = |text, columns| read_columns(text, columns).unwrap_err().to_string();
+    let error = |text, columns| read_columns(text, columns).unwrap_err();
     assert_eq!(
         error("a,label\n", GROUPED_BY_WRITER),
         "some.csv has no column writer; its columns are a, label"
