@@ -51,6 +51,36 @@ def test_the_defaults_learn_a_wide_table(workspace, flags):
     assert workspace.summary()["test_rmse"] < 0.4 * label.std() and "no-learning" not in errors
 
 
+@pytest.mark.parametrize(
+    "flags", ["--mode fedavg --partition column:city", "--model fm:8 --mode fedavg", "--model fm:8"]
+)
+def test_the_defaults_survive_a_city_that_is_an_outlier_in_every_column(workspace, flags):
+    rng = np.random.default_rng(0)
+    city, x = np.arange(1800) % 60, rng.normal(size=1800)
+    sizes = {
+        f"size{n}": (np.where(city == 0, 100, 1) * rng.lognormal(0, 0.3, 1800)).round(2) for n in range(12)
+    }
+    save(
+        workspace.path / "a.csv",
+        city=city,
+        x=x.round(2),
+        label=(x + rng.normal(0, 0.3, 1800)).round(2),
+        **sizes,
+    )
+    windlass(workspace, f"train --run-dir run --data a.csv {flags}")
+    assert workspace.summary()["test_rmse"] < 0.9
+
+
+def test_an_item_whose_rating_is_missing_can_be_recommended(workspace):
+    rows = [f"{user},{item},{(user + item) % 5}" for user in range(1, 9) for item in range(9)]
+    (workspace.path / "a.csv").write_text("\n".join(["user,item,rating", "0,1,3", "0,2,", *rows]))
+    windlass(workspace, "train --run-dir run --data a.csv --test-data a.csv --model mf:2 --epochs 1")
+    items = {
+        found["item"] for found in json.loads(windlass(workspace, "recommend run --user 0 --json").stdout)
+    }
+    assert items == set("02345678")
+
+
 def test_a_comparison_starts_from_the_defaults_of_its_data(workspace):
     label = save_houses(workspace.path / "a.csv")
     flags = "--modes sync,fedavg --clients 3 --fraction 1 --epochs 8 --no-baselines"

@@ -14,7 +14,7 @@ pub(crate) struct EvalFlags {
     /// Directory of a finished run, or a model file in it
     #[arg(value_name = "RUN")]
     pub(crate) run: PathBuf,
-    /// Data directory, or a CSV file to evaluate on [default: the run's test set]
+    /// Data file or directory to evaluate on [default: the run's test set]
     #[arg(long, value_name = "PATH")]
     pub(crate) data: Option<PathBuf>,
     /// Also report the accuracy of each class
@@ -31,7 +31,7 @@ pub(crate) struct PredictFlags {
     /// Directory of a finished run, or a model file in it
     #[arg(value_name = "RUN")]
     pub(crate) run: PathBuf,
-    /// CSV file with the columns that the model was trained on; labels and ratings are optional
+    /// File or directory with the columns that the model was trained on; labels and ratings are optional
     #[arg(long, value_name = "FILE")]
     pub(crate) data: PathBuf,
     /// Also print the probability of each class

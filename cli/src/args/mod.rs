@@ -99,7 +99,7 @@ pub(crate) enum Command {
     Plan(Box<PlanFlags>),
     /// Evaluate a trained built-in model
     Eval(EvalFlags),
-    /// Predict a class and its probability, or a rating, for each row of a CSV file
+    /// Predict a class and its probability, or a number, for each row of a table
     Predict(PredictFlags),
     /// List the items with the highest predicted ratings that a user has not rated
     Recommend(RecommendFlags),

@@ -78,7 +78,9 @@ impl Catalog {
             RatingReader::open_pairs(&files[0], &columns).ok().filter(is_unusual),
             remark_once,
         );
-        for_each_part(files, &columns, false, |reader| {
+        // A row without a rating does not count, unless the file has no such column at all.
+        let has_ratings = RatingReader::open(&files[0], &columns).is_ok();
+        for_each_part(files, &columns, has_ratings, |reader| {
             while let Some(row) = reader.next_row()? {
                 let item = key_of(&row.item);
                 self.rated.extend((key_of(&row.user) == user).then_some(item));

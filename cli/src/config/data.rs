@@ -17,6 +17,7 @@ use crate::error::{Failure, OrExit, Outcome};
 use crate::evaluation::dataset::is_built_in;
 use crate::evaluation::family::{Family, RunData, load_data};
 use crate::run_dir::{MODEL_FILE, PLAN_FILE, read_plan};
+use crate::ui::format::pluralize;
 use crate::ui::warning_names::with_name;
 use crate::ui::{remark_once, shell};
 
@@ -56,7 +57,12 @@ impl RunConfig {
             self.adopt_initial_model(&mut plan)?;
         }
         if self.counts_clients() {
-            return self.with_counted_clients(self.count_clients(plan)?).plan(name, script);
+            let (partition, count) = (plan.clients.partition.clone(), self.count_clients(plan)?);
+            // The trials of a comparison hold out more rows, and so may have fewer.
+            if !self.is_compared {
+                remark_once(&format!("note: `--partition {partition}` makes {}", pluralize(count, "client")));
+            }
+            return self.with_counted_clients(count).plan(name, script);
         }
         let custom =
             if let Workload::Executable { model, .. } = &self.workload { model.as_deref() } else { script };

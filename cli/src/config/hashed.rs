@@ -7,7 +7,7 @@ use windlass_common::exit::Exit;
 use windlass_common::optimizer::{Ftrl, Optimizer};
 use windlass_common::plan::{HashedSchema, Partition, Plan};
 use windlass_common::schedule::ScheduleShape;
-use windlass_worker::data::hashed::{decompression_factor, part_size};
+use windlass_worker::data::hashed::{SquaredNorms, decompression_factor, part_size};
 use windlass_worker::hashed::part_count;
 use windlass_worker::models::HashedModel;
 
@@ -17,6 +17,7 @@ use super::run_config::{RunConfig, data_source, utf8};
 use crate::args::{MissingFlag, ScaleFlag};
 use crate::error::{Failure, OrExit, Outcome};
 use crate::evaluation::family::RunData;
+use crate::evaluation::memo::Memo;
 use crate::evaluation::{HashedScorer, client_rows};
 use crate::ui::format::{pluralize, with_commas};
 use crate::ui::remark_once;
@@ -68,7 +69,7 @@ impl RunConfig {
     /// Scans the data, and fills in the settings that depend on it.
     pub(super) fn add_hashed(&self, plan: &mut Plan) -> Outcome<HashedScorer> {
         let path = data_source(&self.settings);
-        let norms = self.scan_hashed_data(plan, &path)?;
+        let norm = self.scan_hashed_data(plan, &path)?;
         plan.data.path = utf8(&path)?;
         if plan.hashed().is_some_and(|hashed| hashed.factors.is_none()) {
             plan.model.name =
@@ -80,7 +81,7 @@ impl RunConfig {
         if let Some(split) = scorer.split() {
             plan.clients.sizes = split.sizes();
         }
-        self.add_defaults(plan, DataShape::new(plan, norms, || scorer.examples_and_singletons()))?;
+        self.add_defaults(plan, norm, &scorer)?;
         warn_about_costs(plan, &path, &scorer);
         Ok(scorer)
     }
@@ -92,17 +93,22 @@ impl RunConfig {
         Ok(client_rows(plan, &path)?.groups().map_or(0, |groups| groups.names.len()))
     }
 
-    fn add_defaults(&self, plan: &mut Plan, shape: DataShape) -> Outcome<()> {
+    fn add_defaults(&self, plan: &mut Plan, norm: f64, scorer: &HashedScorer) -> Outcome<()> {
+        let shape = DataShape::new(plan, norm, || scorer.examples_and_singletons());
         let flags = &self.settings.optimization;
         if flags.batch_size.is_none() {
             plan.training.batch = hashed_defaults::batch_size(plan);
         }
         plan.training.passes =
             flags.epochs.unwrap_or(shape.epochs(plan.mode.local().is_some() && !self.is_compared));
-        if let Some(local) = plan.mode.local_mut() {
-            if !self.given.has("local-lr") {
-                local.rate = shape.sgd_lr(local.batch.unwrap_or(u32::MAX));
-            }
+        let sgd_lr = |plan: &Plan, batch_size| shape.sgd_lr(batch_size, || extreme_norms(plan, scorer));
+        if let Some(local) = plan.mode.local().copied() {
+            let rate = if self.given.has("local-lr") {
+                local.rate
+            } else {
+                sgd_lr(plan, local.batch.unwrap_or(u32::MAX))?
+            };
+            plan.mode.local_mut().into_iter().for_each(|local| local.rate = rate);
             return Ok(());
         }
         let is_annealed =
@@ -113,9 +119,18 @@ impl RunConfig {
         };
         plan.schedule.shape = flags.schedule.clone().unwrap_or(schedule);
         plan.schedule.warm_up = flags.warmup.unwrap_or(warmup);
-        plan.schedule.rate = self.lr()?.unwrap_or(shape.lr(plan.optimizer, plan.training.batch, is_annealed));
+        let lr = self.lr()?.or(shape.adaptive_lr(plan.optimizer, is_annealed));
+        plan.schedule.rate = lr.map_or_else(|| sgd_lr(plan, plan.training.batch), Ok)?;
         Ok(())
     }
+}
+
+/// The highest mean squared norm of a client's examples, and the largest of a single one.
+fn extreme_norms(plan: &Plan, scorer: &HashedScorer) -> Outcome<[f64; 2]> {
+    static NORMS: Memo<SquaredNorms> = Memo::new();
+    let read = || SquaredNorms::read(plan, Path::new(&plan.data.path)).or_exit(Exit::Input);
+    let norms = NORMS.get(format!("{:?}", plan.data), read)?;
+    Ok([norms.highest_mean(scorer.split().map_or(&[], |split| &split.clients)), norms.max()])
 }
 
 /// The default examples between evaluations. A long epoch has several, but each looks up many rows.

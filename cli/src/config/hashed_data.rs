@@ -6,7 +6,7 @@ use windlass_common::exit::Exit;
 use windlass_common::plan::{HashedSchema, Partition, Plan};
 use windlass_worker::data::hashed::{LabelKind, Scan, digest, scan};
 use windlass_worker::data::{
-    ColumnKind, DataError, Extent, FileKind, Hashing, InferredColumn, preview_names,
+    ColumnKind, DataError, Extent, FileKind, Hashing, InferredColumn, TextFiles, preview_names,
 };
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -30,15 +30,22 @@ const VALUE_MAX: f32 = 20.0;
 const COLUMN_FLAGS: [&str; 6] = ["label-column", "drop-column", "categorical", "missing", "decimal", "scale"];
 
 impl RunConfig {
-    /// Sets the schema, the number of examples and the fingerprint. Returns the mean and the largest squared norm of a
-    /// row's features.
-    pub(super) fn scan_hashed_data(&self, plan: &mut Plan, path: &Path) -> Outcome<[f64; 2]> {
+    /// Sets the schema, the number of examples and the fingerprint. Returns the mean squared norm of a row's features.
+    pub(super) fn scan_hashed_data(&self, plan: &mut Plan, path: &Path) -> Outcome<f64> {
         static SCANS: Memo<Scan> = Memo::new();
         let Some(mut table) = Table::open(plan, path, !self.given.has("label-column"))? else {
             let message =
                 format!("the model {} needs a table, and {} has none", plan.model.name, path.display());
-            return Err(Failure::new(Exit::Input, message).with_hint(
-                "pass `--data` with a CSV, TSV, LIBSVM or Parquet file, or a directory of such files",
+            let reason = TextFiles::require(path, None)
+                .err()
+                .filter(|error| matches!(error, DataError::Invalid { .. }));
+            return Err(reason.map_or_else(
+                || {
+                    Failure::new(Exit::Input, message).with_hint(
+                        "pass `--data` with a CSV, TSV, LIBSVM or Parquet file, or a directory of such files",
+                    )
+                },
+                |reason| Failure::of(Exit::Input, reason),
             ));
         };
         let initial = self.initial_hashed_plan(plan)?;
@@ -64,7 +71,7 @@ impl RunConfig {
         announce(plan, path, &table, &scan);
         let is_scaled =
             plan.hashed().is_some_and(|hashed| hashed.numeric.values().any(|&moments| moments != [0.0, 1.0]));
-        Ok(if is_scaled { scan.squared_norms } else { scan.unscaled_squared_norms })
+        Ok(if is_scaled { scan.squared_norm } else { scan.unscaled_squared_norm })
     }
 
     /// The plan of `--init-from`, which defines what the model's weights mean.

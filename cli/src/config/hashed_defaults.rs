@@ -6,6 +6,8 @@ use windlass_common::optimizer::Optimizer;
 use windlass_common::plan::Plan;
 use windlass_worker::models::HashedModel;
 
+use crate::error::Outcome;
+
 /// A large file gets one epoch, because rare ids overfit in the second. A small one gets more, up to so many examples.
 const EXAMPLES_MIN: u64 = 64_000;
 const EXAMPLES_MIN_WITH_RARE_IDS: u64 = 8_000;
@@ -30,9 +32,8 @@ const BATCH_SIZE_MAX: u64 = 16_384;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct DataShape {
     examples: u64,
-    /// The mean and the largest squared norm of an example's features.
+    /// The mean squared norm of an example's features.
     norm: f64,
-    norm_max: f64,
     is_regression: bool,
     has_factors: bool,
     has_rare_ids: bool,
@@ -41,12 +42,8 @@ pub(super) struct DataShape {
 
 impl DataShape {
     /// `count_singletons` returns the number of some test examples, and of the ids that occur in only one of them.
-    pub(super) fn new(
-        plan: &Plan,
-        norms: [f64; 2],
-        count_singletons: impl FnOnce() -> (usize, usize),
-    ) -> Self {
-        let (examples, [norm, norm_max]) = (plan.data.train_examples, norms.map(|norm| norm.max(1.0)));
+    pub(super) fn new(plan: &Plan, norm: f64, count_singletons: impl FnOnce() -> (usize, usize)) -> Self {
+        let (examples, norm) = (plan.data.train_examples, norm.max(1.0));
         let has_rare_ids = examples < EXAMPLES_MIN && {
             let (sampled, singletons) = count_singletons();
             singletons as f64 > SINGLETONS_MIN.max(sampled as f64 * norm / 20.0)
@@ -54,7 +51,6 @@ impl DataShape {
         Self {
             examples,
             norm,
-            norm_max,
             is_regression: plan.is_regression(),
             has_factors: plan.hashed().is_some_and(|hashed| hashed.factors.is_some()),
             has_rare_ids,
@@ -79,8 +75,8 @@ impl DataShape {
         !is_click_log && matches!(optimizer, Optimizer::Ftrl(ftrl) if ftrl.l1 == 0.0 && ftrl.l2 == 0.0)
     }
 
-    /// The learning rate in the modes that push gradients.
-    pub(super) fn lr(&self, optimizer: Optimizer, batch_size: u32, is_annealed: bool) -> f64 {
+    /// The learning rate of an adaptive optimizer, or `None` for SGD.
+    pub(super) fn adaptive_lr(&self, optimizer: Optimizer, is_annealed: bool) -> Option<f64> {
         let examples = self.examples as f64;
         let adaptive = match self.has_factors {
             // Large values amplify the random initial factors, which takes large steps to undo.
@@ -91,22 +87,24 @@ impl DataShape {
             false => ((examples / self.norm).sqrt() / 20.0).min(if is_annealed { 0.4 } else { 0.2 }),
         };
         match optimizer {
-            Optimizer::Ftrl(_) => rounded(adaptive),
-            Optimizer::Adagrad(_) => rounded(adaptive.min(0.1)),
-            Optimizer::Adam(_) | Optimizer::Adamw(_) => 0.01,
-            _ => self.sgd_lr(batch_size),
+            Optimizer::Ftrl(_) => Some(rounded(adaptive)),
+            Optimizer::Adagrad(_) => Some(rounded(adaptive.min(0.1))),
+            Optimizer::Adam(_) | Optimizer::Adamw(_) => Some(0.01),
+            _ => None,
         }
     }
 
-    /// The learning rate of SGD, which diverges above 2 divided by the curvature. The squared norm bounds that for a
-    /// usual batch, and its maximum for a batch with an outlier. The log loss has a quarter of the curvature, and
-    /// bounded gradients.
-    pub(super) fn sgd_lr(&self, batch_size: u32) -> f64 {
+    /// The learning rate of SGD, which diverges above 2 divided by the curvature. The mean squared norm of the most
+    /// extreme client bounds that for a usual batch, and the largest one for a batch with an outlier. The log loss has a
+    /// quarter of the curvature, and bounded gradients.
+    pub(super) fn sgd_lr(&self, batch_size: u32, norms: impl FnOnce() -> Outcome<[f64; 2]>) -> Outcome<f64> {
         let stable = match self.is_regression {
-            true => 0.5 * self.norm.recip().min(f64::from(batch_size) / self.norm_max),
+            true => {
+                norms().map(|[usual, largest]| 0.5 * usual.recip().min(f64::from(batch_size) / largest))?
+            }
             false => 2.0 / self.norm,
         };
-        rounded((stable / if self.has_factors { 2.0 } else { 1.0 }).min(0.1))
+        Ok(rounded((stable / if self.has_factors { 2.0 } else { 1.0 }).min(0.1)))
     }
 
     fn wanted_epochs(&self) -> u64 {

@@ -40,7 +40,9 @@ impl RunConfig {
             _ => hashed_model_for_columns(&plan, &table, self.task(), Extent::Sample)?,
         };
         if !table.has_problems() {
-            remark_once(&format!("note: using `--model {name}` for {reason}"));
+            let is_open = name == HashedModel::LOGISTIC && self.task().is_none();
+            let otherwise = if is_open { ", or `linear` if the label is a number" } else { "" };
+            remark_once(&format!("note: using `--model {name}` for {reason}{otherwise}"));
         }
         Some(name)
     }

@@ -161,7 +161,10 @@ impl Table {
 pub(super) fn note_other_files(files: &TextFiles, test_path: Option<&String>) {
     let paths = |files: &[PathBuf]| list(&Vec::from_iter(files.iter().map(|file| shell::path(file))));
     if test_path.is_none() && files.test.first().is_some_and(|file| !file.ends_with("test.csv")) {
-        remark_once(&format!("note: the test set is {}", paths(&files.test)));
+        remark_once(&format!(
+            "note: the test set is {}; to choose another, pass `--test-data`",
+            paths(&files.test)
+        ));
     }
     if !files.ignored.is_empty() {
         remark_once(&format!("note: ignoring: {}", paths(&files.ignored)));

@@ -33,33 +33,22 @@ pub(super) struct DictionaryEntry {
     pub(super) first_line: u64,
 }
 
-/// The reason why a cell could not be added to a dictionary column.
-#[derive(Debug, PartialEq)]
-pub(super) enum DictionaryError {
-    /// The cell is empty.
-    Empty,
-    /// The cell would exceed the limit on distinct values.
-    TooMany { text: String },
-}
-
 impl DictionaryColumn {
-    /// Appends the next cell of one file. The column may have at most `distinct_max` distinct values.
+    /// Appends the next cell of one file. The column may have at most `distinct_max` distinct values, and the
+    /// error is the text of one more.
     pub(super) fn add(
         &mut self,
         cell: &[u8],
         (file, first_line): (&Path, u64),
         distinct_max: usize,
-    ) -> Result<(), DictionaryError> {
+    ) -> Result<(), String> {
         if let Some(&known) = self.code_by_cell.get(cell) {
             self.row_codes.push(known);
             return Ok(());
         }
         let text = decode(cell).into_owned();
-        if text.is_empty() {
-            return Err(DictionaryError::Empty);
-        }
         if self.entries.len() >= distinct_max {
-            return Err(DictionaryError::TooMany { text });
+            return Err(text);
         }
         let new = self.entries.len() as u32;
         let file = self.entries.first().map_or_else(|| file.into(), |first| Rc::clone(&first.file));
@@ -69,17 +58,12 @@ impl DictionaryColumn {
         Ok(())
     }
 
-    /// Appends the current row's cell of the column that identifies its client.
+    /// Appends the current row's cell of the column that identifies its client. The empty cells are one client.
     pub(super) fn add_client(&mut self, reader: &RowReader, position: usize) -> Result<(), DataError> {
         let (format, line) = (&reader.format, reader.line);
-        self.add(&reader.record[position], (&format.path, line), GROUPS_MAX).map_err(|error| {
+        self.add(&reader.record[position], (&format.path, line), GROUPS_MAX).map_err(|text| {
             let (file, column) = (format.path.clone(), quote(&format.layout.names[position]));
-            match error {
-                DictionaryError::Empty => DataError::NoGroup { file, line, column },
-                DictionaryError::TooMany { text } => {
-                    DataError::TooManyGroups { file, line, column, found: quote(&text) }
-                }
-            }
+            DataError::TooManyGroups { file, line, column, found: quote(&text) }
         })
     }
 
@@ -184,13 +168,9 @@ mod tests {
     }
 
     #[test]
-    fn empty_cell_and_excess_entry_are_rejected() {
+    fn an_excess_entry_is_rejected() {
         let mut words = words(&["a", "b"]);
-        assert_eq!(words.add(b"  ", (Path::new("a"), 4), 2), Err(DictionaryError::Empty));
-        assert_eq!(
-            words.add(b"c", (Path::new("a"), 4), 2),
-            Err(DictionaryError::TooMany { text: "c".into() })
-        );
+        assert_eq!(words.add(b"c", (Path::new("a"), 4), 2), Err("c".into()));
         assert_eq!(words.add(b"a", (Path::new("a"), 4), 2), Ok(()));
         assert_eq!(words.row_codes, [0, 1, 0]);
     }

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use super::layout::FileLayout;
-use super::{DataError, idx};
+use super::{DataError, idx, preview_names};
 
 /// The extensions of part files, before any `.gz`. They may also have a number, or none.
 const PART_EXTENSIONS: [&str; 9] =
@@ -72,7 +72,12 @@ impl TextFiles {
     pub fn require(path: &Path, test: Option<&Path>) -> Result<Self, DataError> {
         std::fs::metadata(path).map_err(|source| DataError::NoSuchPath { path: path.to_owned(), source })?;
         Self::find(path, test)?.ok_or_else(|| match idx::find(path) {
-            Ok(Some(_)) => DataError::invalid(path, None, "this model cannot read IDX files", "pass a table"),
+            Ok(Some(_)) => DataError::invalid(
+                path,
+                None,
+                "this model needs a table, and not IDX files",
+                "pass one with `--data`",
+            ),
             _ => no_data_error(path),
         })
     }
@@ -156,7 +161,13 @@ impl TextFiles {
     fn separate_splits(&mut self, directory: &Path) {
         let split = |file: &PathBuf| split_of(file, directory);
         let has = |wanted| self.train.iter().any(|file| split(file) == wanted);
-        if has(None) || !has(Some(Split::Train)) {
+        // A name such as `unsupervised-00000-of-00001.parquet` is that of a further split.
+        let is_numbered = |file: &PathBuf| {
+            is_parquet(file) && file.file_name().unwrap_or_default().to_string_lossy().contains("-of-")
+        };
+        if self.train.iter().any(|file| split(file).is_none() && !is_numbered(file))
+            || !has(Some(Split::Train))
+        {
             return;
         }
         let held_out = if has(Some(Split::Test)) { Split::Test } else { Split::Validation };
@@ -183,15 +194,36 @@ pub(super) fn find_split_file(directory: &Path, part: &str) -> Result<Option<Pat
     let names = idx::file_names(directory)?;
     let fits = |ending: &str| names.iter().find(|name| name.to_lowercase() == format!("{part}{ending}"));
     let endings = [".csv", ".csv.gz", ".tsv", ".tsv.gz", ".parquet"];
-    Ok(endings.into_iter().filter_map(fits).map(|name| directory.join(name)).find(|file| !file.is_dir()))
+    Ok(endings.into_iter().find_map(fits).map(|name| directory.join(name)))
 }
 
 /// The error for a directory without training data.
 pub(super) fn no_data_error(directory: &Path) -> DataError {
     match find_split_file(directory, "test") {
         Ok(Some(_)) => DataError::missing("train.csv", directory),
-        _ => DataError::NothingFound { folder: directory.to_owned() },
+        _ => match &subsets(directory)[..] {
+            [] => DataError::NothingFound { folder: directory.to_owned() },
+            names @ [first, ..] => DataError::invalid(
+                directory,
+                None,
+                format!("this directory has several datasets: {}", preview_names(names)),
+                &format!("choose one, as in `--data {}`", directory.join(first).display()),
+            ),
+        },
     }
+}
+
+/// The subdirectories that have Parquet files, as the configurations of a Hugging Face dataset do.
+fn subsets(directory: &Path) -> Vec<String> {
+    let has_parquet = |name: &String| {
+        idx::file_names(&directory.join(name))
+            .is_ok_and(|names| names.iter().any(|name| is_parquet(Path::new(name))))
+    };
+    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+    let mut names =
+        Vec::from_iter(entries.filter_map(|entry| entry.file_name().into_string().ok()).filter(has_parquet));
+    names.sort();
+    names
 }
 
 fn split_of(file: &Path, directory: &Path) -> Option<Split> {
@@ -259,6 +291,10 @@ mod tests {
                 "train.parquet/part-0.parquet test.parquet/part-0.parquet",
                 "train.parquet/part-0.parquet | test.parquet/part-0.parquet",
             ),
+            (
+                "train-0-of-1.parquet test-0-of-1.parquet unsupervised-0-of-1.parquet",
+                "train-0-of-1.parquet | test-0-of-1.parquet",
+            ),
             ("train.parquet test.parquet sample.csv", "train.parquet | test.parquet"),
         ] {
             assert_eq!(found(names), expected);
@@ -266,7 +302,7 @@ mod tests {
         for (names, error) in [
             ("part-0.csv test-0.csv", "looks like test data"),
             ("runs/a/metrics.csv", "no data found"),
-            ("en/train-0.parquet de/train-0.parquet", "no data found"),
+            ("en/train-0.parquet de/train-0.parquet", "several datasets: de, en"),
             ("data/train.jsonl", "JSON Lines"),
         ] {
             assert!(found(names).contains(error), "{}", found(names));

@@ -75,9 +75,12 @@ impl NumberParser {
     }
 
     /// Parses a cell as a finite number, and records what it reveals about the decimal separator.
-    #[inline]
+    #[inline(always)]
     pub(super) fn parse(&mut self, cell: &[u8], line: u64) -> Result<f32, CellError> {
-        parse_small_integer(cell).map_or_else(|| self.parse_other(cell, line), Ok)
+        match parse_small_integer(cell) {
+            Some(value) => Ok(value),
+            None => self.parse_other(cell, line),
+        }
     }
 
     fn parse_other(&mut self, cell: &[u8], line: u64) -> Result<f32, CellError> {
@@ -216,7 +219,8 @@ fn normalize_to_ascii(text: &str) -> std::borrow::Cow<'_, str> {
 }
 
 /// The fast path for short unsigned integers, which make up most cells when the features are pixels.
-fn parse_small_integer(cell: &[u8]) -> Option<f32> {
+#[inline]
+pub(super) fn parse_small_integer(cell: &[u8]) -> Option<f32> {
     // Every integer with at most this many digits is exactly representable in `f32`.
     const DIGITS_MAX: usize = 7;
     if !(1..=DIGITS_MAX).contains(&cell.len()) {

@@ -63,22 +63,30 @@ impl Record {
 
     /// Fills an empty record with the cells of a line that has neither quotes nor a line break.
     pub(super) fn split(&mut self, line: &[u8], separator: u8) {
-        const LOW_BITS: u64 = u64::from_le_bytes([0x7f; 8]);
         self.bytes.extend_from_slice(line);
         self.bytes.push(separator);
-        let (words, rest) = self.bytes.as_chunks::<8>();
-        for (index, word) in words.iter().enumerate() {
-            // This leaves the top bit of each byte that equals the separator.
-            let difference = u64::from_le_bytes(*word) ^ u64::from_le_bytes([separator; 8]);
-            let mut matches = !(((difference & LOW_BITS) + LOW_BITS) | difference | LOW_BITS);
-            while matches != 0 {
-                self.ends.push(8 * index + matches.trailing_zeros() as usize / 8);
-                matches &= matches - 1;
-            }
+        let length = self.bytes.len();
+        // A mask for 64 bytes at a time avoids most mispredicted branches.
+        self.bytes.resize(length.next_multiple_of(64), !separator);
+        for (start, block) in (0..).step_by(64).zip(self.bytes.as_chunks::<64>().0) {
+            let mut mask = positions_of(separator, block);
+            self.ends.extend((0..mask.count_ones()).map(|_| {
+                let end = start + mask.trailing_zeros() as usize;
+                mask &= mask - 1;
+                end
+            }));
         }
-        let rest = (8 * words.len()..).zip(rest);
-        self.ends.extend(rest.filter(|&(_, &byte)| byte == separator).map(|(end, _)| end));
+        self.bytes.truncate(length);
     }
+}
+
+/// A mask with a bit for each byte of the block that equals `byte`.
+fn positions_of(byte: u8, block: &[u8; 64]) -> u64 {
+    /// Multiplying by this collects the lowest bits of eight bytes in the highest byte.
+    const GATHER: u64 = 0x0102_0408_1020_4080;
+    let matches = block.map(|other| u8::from(other == byte));
+    let words = matches.as_chunks::<8>().0.iter().rev();
+    words.fold(0, |mask, word| mask << 8 | u64::from_le_bytes(*word).wrapping_mul(GATHER) >> 56)
 }
 
 impl Index<usize> for Record {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use windlass_common::plan::{DecimalSeparator, Schema};
 
 use super::columns::{ColumnRole, ExpectedSchema, FileRole, TableFormat, find_carried, preview_names};
-use super::dictionary::{DictionaryColumn, DictionaryEntry, DictionaryError};
+use super::dictionary::{DictionaryColumn, DictionaryEntry};
 use super::encoding::ColumnEncoder;
 use super::names::{NameIndex, simplified};
 use super::numbers::{CellError, NumberParser};
@@ -311,13 +311,8 @@ impl CsvTable {
     }
 
     fn add_label(&mut self, cell: &[u8], line: u64) -> Result<(), DataError> {
-        let file = || self.file.clone();
-        self.labels.add(cell, (&self.file, line), CLASSES_MAX).map_err(|error| match error {
-            DictionaryError::Empty => DataError::NoLabel { file: file(), line },
-            DictionaryError::TooMany { text } => {
-                DataError::TooManyClasses { file: file(), line, found: quote(&text) }
-            }
-        })
+        let added = self.labels.add(cell, (&self.file, line), CLASSES_MAX);
+        added.map_err(|text| DataError::TooManyClasses { file: self.file.clone(), line, found: quote(&text) })
     }
 
     fn check_size(&self) -> Result<(), DataError> {

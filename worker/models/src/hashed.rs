@@ -309,7 +309,7 @@ mod tests {
                 model.gradients(BatchParameters { bias: flat, ids: &ids, rows }, &batch, 1.0 / 3.0)
             };
             let [mut flat, mut gradient] = [(); 2].map(|()| vec![0.0; outputs + 4 * model.dim()]);
-            fill_initial(1, 1, 0.7, &mut flat);
+            windlass_common::embedding::fill_initial(1, 1, 0.7, &mut flat);
             model.add_to_dense(
                 &mut gradient,
                 &ids,

@@ -8,6 +8,10 @@ use crate::record::Record;
 use crate::text::decode;
 use windlass_models::SparseBatch;
 
+/// A factorization machine multiplies its features, so that a single outlier could ruin it. Its standardized numbers are
+/// therefore clipped to this magnitude.
+const FM_LIMIT: f32 = 3.0;
+
 /// The encoder of one feature column.
 #[derive(Debug)]
 pub(super) struct FeatureEncoder {
@@ -15,6 +19,8 @@ pub(super) struct FeatureEncoder {
     seed: u64,
     /// The mean and the reciprocal of the standard deviation, if the column is numeric.
     scale: Option<[f32; 2]>,
+    /// The largest magnitude of a standardized number.
+    limit: f32,
     /// Whether a missing number is a feature of its own, instead of the mean.
     marks_missing: bool,
 }
@@ -22,7 +28,9 @@ pub(super) struct FeatureEncoder {
 impl FeatureEncoder {
     pub(super) fn new(column: &str, schema: &Schema) -> Self {
         let moments = schema.hashed.as_ref().and_then(|hashed| hashed.numeric.get(column));
+        let has_factors = schema.hashed.as_ref().is_some_and(|hashed| hashed.factors.is_some());
         Self {
+            limit: if has_factors && moments != Some(&[0.0, 1.0]) { FM_LIMIT } else { f32::INFINITY },
             seed: xxh3_64(column.as_bytes()),
             scale: moments
                 .map(|&[mean, deviation]| [mean, if deviation > 0.0 { deviation.recip() } else { 0.0 }]),
@@ -50,7 +58,9 @@ impl FeatureEncoder {
             return Ok(());
         };
         match numbers.parse(cell, 0) {
-            Ok(number) => batch.push_feature(self.seed >> 1, (number - mean) * factor),
+            Ok(number) => {
+                batch.push_feature(self.seed >> 1, ((number - mean) * factor).clamp(-self.limit, self.limit))
+            }
             Err(CellError::Missing) if self.marks_missing => batch.push_feature(self.id_of(b""), 1.0),
             Err(CellError::Missing) => batch.push_feature(self.seed >> 1, 0.0),
             Err(error) => return Err(error),

@@ -8,7 +8,7 @@ use super::reader::ExampleReader;
 use super::scan::RunningMoments;
 use crate::DataError;
 use crate::columns::preview_names;
-use crate::numbers::canonical_number;
+use crate::numbers::{canonical_number, parse_small_integer};
 use crate::table::quote;
 use crate::text::decode;
 
@@ -153,6 +153,9 @@ fn class_name(cell: &[u8], decimal: DecimalSeparator) -> String {
 }
 
 fn number(cell: &[u8], decimal: DecimalSeparator) -> Option<f64> {
+    if let Some(integer) = parse_small_integer(cell) {
+        return Some(integer.into());
+    }
     let text = std::str::from_utf8(cell).ok()?;
     let value: f64 =
         match text.bytes().any(|byte| byte == b',' || byte == b'.' && decimal == DecimalSeparator::Comma) {

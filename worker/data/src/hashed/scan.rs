@@ -31,11 +31,10 @@ pub struct Scan {
     pub features_per_row: u64,
     /// The largest magnitude of a value in a LIBSVM file.
     pub value_max: f32,
-    /// The mean and the largest squared norm of a row's features, with standardized numbers. For a table, the largest
-    /// is that of a row in which one number is extreme.
-    pub squared_norms: [f64; 2],
+    /// The mean squared norm of a row's features, with standardized numbers.
+    pub squared_norm: f64,
     /// The same if numbers are not standardized.
-    pub unscaled_squared_norms: [f64; 2],
+    pub unscaled_squared_norm: f64,
     /// Warnings about the rows that were skipped.
     pub warnings: Vec<String>,
 }
@@ -60,7 +59,7 @@ pub fn scan(
         labels: LabelStatistics::default(),
         pairs: 0,
         value_max: 0.0,
-        pair_norms: [0.0; 2],
+        pair_squares: 0.0,
         unlabeled: Unlabeled::default(),
     };
     files.iter().try_for_each(|file| scanner.add_file(path, file))?;
@@ -79,17 +78,20 @@ struct Scanner<'a> {
     /// The number of LIBSVM features, and their largest magnitude.
     pairs: u64,
     value_max: f32,
-    /// The sum and the maximum of the squared norms of LIBSVM rows.
-    pair_norms: [f64; 2],
+    /// The sum of the squares of their values.
+    pair_squares: f64,
     unlabeled: Unlabeled,
 }
 
 impl Scanner<'_> {
     fn add_file(&mut self, path: &Path, file: &Path) -> Result<(), DataError> {
         let mut reader = ExampleReader::at_start(FileFormat::detect(file, self.plan, true)?)?;
+        let features =
+            reader.format.features.iter().enumerate().filter(|(_, (_, encoder))| encoder.is_numeric());
+        let numeric = Vec::from_iter(features.map(|(feature, &(column, _))| (feature, column)));
         let mut index = vec![reader.rows.position];
         while reader.rows.advance()? {
-            self.add_row(&mut reader)?;
+            self.add_row(&mut reader, &numeric)?;
             if reader.rows.position.rows.is_multiple_of(self.spacing) {
                 index.push(reader.rows.position);
             }
@@ -107,41 +109,30 @@ impl Scanner<'_> {
         Ok(())
     }
 
-    fn add_row(&mut self, reader: &mut ExampleReader) -> Result<(), DataError> {
+    /// `numeric` has the index and the position of each numeric feature.
+    fn add_row(&mut self, reader: &mut ExampleReader, numeric: &[(usize, usize)]) -> Result<(), DataError> {
         self.rows += 1;
-        let mut norm = 0.0;
         reader.read_pairs(|_, value| {
             (self.pairs, self.value_max) = (self.pairs + 1, self.value_max.max(value.abs()));
-            norm += f64::from(value).powi(2);
+            self.pair_squares += f64::from(value).powi(2);
         })?;
-        self.pair_norms = [self.pair_norms[0] + norm, self.pair_norms[1].max(norm)];
-        let features = reader.format.features.iter().zip(&mut self.columns);
-        for ((column, _), moments) in features.filter(|((_, encoder), _)| encoder.is_numeric()) {
-            match reader.numbers.parse(&reader.rows.record[*column], reader.rows.line) {
-                Ok(number) => moments.add(number.into()),
+        for &(feature, column) in numeric {
+            match reader.numbers.parse(&reader.rows.record[column], reader.rows.line) {
+                Ok(number) => self.columns[feature].add(number.into()),
                 Err(CellError::Missing) => {}
-                Err(_) => return Err(reader.not_a_number(*column)),
+                Err(_) => return Err(reader.not_a_number(column)),
             }
         }
         self.labels.add(reader)
     }
 
-    fn squared_norms(&self, is_scaled: bool) -> [f64; 2] {
-        if self.columns.is_empty() {
-            return [self.pair_norms[0] / self.rows as f64, self.pair_norms[1]];
-        }
-        let (mut sum, mut excess) = (0.0, 0.0_f64);
-        for column in &self.columns {
-            let ([mean, deviation], [min, max]) = (column.finish(), column.range());
-            let [usual, largest] = match is_scaled {
-                _ if column.count == 0 => [1.0; 2],
-                true if deviation == 0.0 => [0.0; 2],
-                true => [1.0, ((max - mean).max(mean - min) / deviation).powi(2)],
-                false => [mean * mean + deviation * deviation, (min * min).max(max * max)],
-            };
-            (sum, excess) = (sum + usual, excess.max(largest - usual));
-        }
-        [sum, sum + excess]
+    fn squared_norm(&self, is_scaled: bool) -> f64 {
+        let square = |column: &RunningMoments| match column.finish() {
+            [mean, deviation] if column.count > 0 && !is_scaled => mean * mean + deviation * deviation,
+            [_, 0.0] if column.count > 0 => 0.0,
+            _ => 1.0,
+        };
+        self.pair_squares / self.rows as f64 + self.columns.iter().map(square).sum::<f64>()
     }
 
     fn finish(mut self, path: &Path, is_regression: Option<bool>) -> Result<Scan, DataError> {
@@ -160,8 +151,8 @@ impl Scanner<'_> {
             |name: &String| self.plan.hashed().is_some_and(|hashed| hashed.numeric.contains_key(name));
         let numeric = schema.features.iter().zip(&self.columns).filter(|(name, _)| is_numeric(name));
         Ok(Scan {
-            squared_norms: self.squared_norms(true),
-            unscaled_squared_norms: self.squared_norms(false),
+            squared_norm: self.squared_norm(true),
+            unscaled_squared_norm: self.squared_norm(false),
             warnings: Vec::from_iter(self.unlabeled.warning()),
             files: self.files,
             numeric: numeric
@@ -183,8 +174,6 @@ pub(super) struct RunningMoments {
     first: Option<f64>,
     sum: f64,
     squares: f64,
-    /// The least and the greatest difference.
-    extremes: [f64; 2],
 }
 
 impl RunningMoments {
@@ -193,12 +182,6 @@ impl RunningMoments {
         self.count += 1;
         self.sum += distance;
         self.squares += distance * distance;
-        self.extremes = [self.extremes[0].min(distance), self.extremes[1].max(distance)];
-    }
-
-    /// The least and the greatest number.
-    fn range(&self) -> [f64; 2] {
-        self.extremes.map(|distance| self.first.unwrap_or(0.0) + distance)
     }
 
     /// The mean and the standard deviation.

@@ -134,6 +134,10 @@ fn partition_values(file: &Path) -> Vec<(String, String)> {
     let mut values = Vec::from_iter(pairs.map(|(name, value)| {
         (decode(name), if value == MISSING_PARTITION { String::new() } else { decode(value) })
     }));
+    // A directory such as `split=test` only tells the training files from the test files.
+    values.retain(|(_, value)| {
+        !["train", "val", "valid", "validation", "test"].contains(&&*value.to_lowercase())
+    });
     values.reverse();
     values
 }

@@ -183,10 +183,8 @@ fn group_column_is_read_but_is_not_a_feature() {
         error("a,label\n", GROUPED_BY_WRITER),
         "some.csv has no column writer; its columns are a, label"
     );
-    assert_eq!(
-        error("writer,a,label\n ,1,x\n", GROUPED_BY_WRITER),
-        "some.csv line 2: column writer is empty"
-    );
+    let unnamed = read_columns("writer,a,label\n ,1,x\nw,1,x\n", GROUPED_BY_WRITER).unwrap();
+    assert_eq!(unnamed.groups.unwrap().1.sorted(), ["", "w"]);
     assert_eq!(
         error("writer,label\n", GROUPED_BY_WRITER),
         "some.csv contains no columns besides the label and the client"
