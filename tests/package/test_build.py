@@ -68,7 +68,8 @@ def test_a_source_install_includes_object_stores_and_packages_what_cargo_built(t
     result = build(ROOT, "wheel", tmp_path, PATH=str(cargo.parent))
     assert result.returncode == 0, result.stderr
     arguments = cargo.with_suffix(".arguments").read_text().split()
-    assert {"build", "--release", "--locked", "--features=windlass/object-store,windlass/parquet"} <= set(arguments)
+    features = "--features=windlass/object-store,windlass/parquet"
+    assert {"build", "--release", "--locked", features} <= set(arguments)
     (wheel,) = tmp_path.glob("*.whl")
     assert zipfile.Path(wheel, "windlass/_windlass.abi3.so").read_text().startswith("lib_windlass.")
     assert "manylinux" not in wheel.name, "only auditwheel may grant that tag"

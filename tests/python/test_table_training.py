@@ -174,14 +174,14 @@ def test_labels_skew_the_clients_of_a_regression_and_of_libsvm(workspace, data, 
     windlass(workspace, "train --resume run --epochs 10")
 
 
-def textbook_probabilities(workspace, run, rows, model="model"):
+def textbook_probabilities(workspace, run, rows):
     """Applies Rendle's formula to the saved tensors."""
     from safetensors.numpy import load_file
 
-    dense = load_file(workspace.path / run / f"{model}.safetensors")
+    dense = load_file(workspace.path / run / "model.safetensors")
     table = dense.get("features")
     if table is None:
-        saved, table = load_file(workspace.path / run / f"{model}.tables.safetensors"), np.zeros((256, 5))
+        saved, table = load_file(workspace.path / run / "model.tables.safetensors"), np.zeros((256, 5))
         table[saved["features.ids"]] = saved["features.weight"]
     weights, factors = table[rows, 0], table[rows, 1:]
     bias = dense["bias"][0] + plan_of(workspace, run)["data"]["schema"]["hashed"]["intercepts"][0]
@@ -197,17 +197,16 @@ def test_a_saved_fm_follows_the_textbook_formula(workspace, flags):
     (workspace.path / "a.svm").write_text("".join(lines[:-1]))
     (workspace.path / "b.svm").write_text("".join(lines))
     common = f"--data a.svm --test-data b.svm --epochs 3 {flags}"
-    windlass(workspace, f"train --run-dir run --model fm:4 --checkpoint-every 1steps {common}")
-    windlass(workspace, "checkpoint export run --to run/exported.safetensors")
-    for model in "model", "exported":
-        found = predictions(
-            workspace, f"run/{model}.safetensors --data b.svm --probabilities", "probability_1"
-        )
-        np.testing.assert_allclose(found, textbook_probabilities(workspace, "run", rows, model), atol=1e-5)
-    # Both a snapshot and a fine-tuned model have the metrics of the file.
-    windlass(workspace, f"train --run-dir tuned --init-from run {common}")
-    loss = workspace.summary()["test_loss"]
-    assert workspace.summary("tuned")["evaluations"][0]["loss"] == pytest.approx(loss, abs=1e-5)
+    windlass(workspace, f"train --run-dir run --model fm:4 {common}")
+    expected = textbook_probabilities(workspace, "run", rows)
+    # The only checkpoint of a fine-tuned run has the model that it starts from.
+    windlass(workspace, f"train --run-dir tuned --init-from run --checkpoint-every 1h {common}")
+    windlass(workspace, "checkpoint export tuned --to tuned/start.safetensors")
+    for model in "run", "tuned/start.safetensors":
+        found = predictions(workspace, f"{model} --data b.svm --probabilities", "probability_1")
+        np.testing.assert_allclose(found, expected, atol=1e-5)
+    first_snapshot = workspace.summary("tuned")["evaluations"][0]
+    assert first_snapshot["loss"] == pytest.approx(workspace.summary()["test_loss"], abs=1e-5)
 
 
 def test_an_fm_of_an_earlier_release_keeps_its_format_and_can_be_fine_tuned(workspace):

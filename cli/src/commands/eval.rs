@@ -11,8 +11,8 @@ use windlass_worker::models::EvalMetrics;
 
 use crate::args::EvalFlags;
 use crate::error::{Failure, Outcome};
-use crate::evaluation::dataset;
-use crate::evaluation::family::{self, Rows, SavedModel, TestResults};
+use crate::evaluation::family::{Rows, SavedModel, TestResults};
+use crate::evaluation::{dataset, load_model};
 use crate::run_dir::model_file;
 use crate::ui::format::{percent, pluralize, rating, with_commas};
 use crate::ui::{print, remark_once};
@@ -32,7 +32,7 @@ pub(crate) fn run(flags: &EvalFlags) -> Outcome<()> {
     if flags.by_class && plan.is_regression() {
         return Err(Failure::usage("`--by-class` requires a classifier").with_hint("remove the flag"));
     }
-    let model = family::load_model(&file, &plan)?;
+    let model = load_model(&file, &plan)?;
     let (results, same_data) = evaluate(&*model, &plan, flags.data.as_deref())?;
     let name =
         |class: usize| plan.data.schema.classes.get(class).cloned().unwrap_or_else(|| class.to_string());

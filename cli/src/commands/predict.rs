@@ -4,7 +4,8 @@ use windlass_report::csv_row;
 
 use crate::args::PredictFlags;
 use crate::error::{Failure, Outcome};
-use crate::evaluation::family::{self, Prediction};
+use crate::evaluation::family::Prediction;
+use crate::evaluation::load_model;
 use crate::run_dir::model_file;
 use crate::ui::format::rating;
 use crate::ui::{print, remark_once};
@@ -21,7 +22,7 @@ pub(crate) fn run(flags: &PredictFlags) -> Outcome<()> {
     if flags.probabilities && plan.is_regression() {
         return Err(Failure::usage("`--probabilities` requires a classifier").with_hint("remove the flag"));
     }
-    let (model, classes) = (family::load_model(&file, &plan)?, &plan.data.schema.classes);
+    let (model, classes) = (load_model(&file, &plan)?, &plan.data.schema.classes);
     let header = match model.columns(&plan) {
         Some(columns) => columns.iter().map(|&column| column.to_owned()).collect(),
         None => class_header(flags, classes),

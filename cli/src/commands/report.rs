@@ -36,7 +36,7 @@ pub(super) fn run(flags: ReportFlags) -> Outcome<()> {
         flags.vary.as_deref().map(|flag| sweep(flag.trim_start_matches("--"), &records)).transpose()?;
     if flags.data.is_some()
         && let Some((_, record)) =
-            records.iter().find(|(_, record)| Family::of_plan(&record.plan) != Family::Dense)
+            records.iter().find(|(_, record)| !Family::of_plan(&record.plan).is_in_memory())
     {
         let message = format!("`--data` cannot be used with runs of `--model {}`", record.plan.model.name);
         return Err(Failure::usage(message).with_hint("remove it; the report compares the recorded metrics"));

@@ -230,7 +230,7 @@ fn overfitting_warning(plan: &Plan, summary: &Summary) -> Option<String> {
         .reduce(|best, next| if metric.prefers(&next.metrics, &best.metrics) { next } else { best })?;
     let (value, epochs) =
         (metric.value_in(&best.metrics)?, best.examples as f64 / plan.data.train_examples as f64);
-    (Family::of_plan(plan) == Family::Hashed
+    (Family::of_plan(plan).overfits_quickly()
         && plan.has_tables()
         && metric.oriented(value - last) > NOISE * last.abs())
     .then(|| {

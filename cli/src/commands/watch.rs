@@ -9,7 +9,7 @@ use windlass_worker::observer::{Observer, StatusEvent};
 use crate::args::WatchFlags;
 use crate::error::{Failure, OrExit, Outcome, interrupted};
 use crate::evaluation::evaluator::{EvalEvent, EvalTiming, Evaluator};
-use crate::evaluation::family;
+use crate::evaluation::load_data;
 use crate::launcher::signals::Interrupts;
 use crate::run_dir::discovery::RunAddress;
 use crate::run_dir::metrics::MetricsWriter;
@@ -47,7 +47,7 @@ async fn watch(flags: &WatchFlags, address: &RunAddress) -> Outcome<()> {
     progress.set_plan(&plan);
     let mut evaluator = if flags.data.is_some() || flags.record.is_some() {
         let (loader_plan, data) = (plan.clone(), flags.data.clone());
-        let loading = tokio::task::spawn_blocking(move || family::load_data(&loader_plan, data.as_deref()));
+        let loading = tokio::task::spawn_blocking(move || load_data(&loader_plan, data.as_deref()));
         let backend = loading.await.or_fail(Exit::System, "could not load the data")??;
         let timing = if flags.record.is_some() { EvalTiming::Complete } else { EvalTiming::Live };
         Some(Evaluator::start(backend, plan.clone(), reader, 0, timing)?)

@@ -8,8 +8,7 @@ use super::budget::{Budget, EvaluateEvery, examples_in_epochs, examples_per_upda
 use super::data::Planned;
 use super::rules::{RULES, Rule, Scope};
 use super::run_config::{RunConfig, Workload, workload};
-use super::settings::BATCH_SIZE;
-use super::{placeholders, recommender};
+use super::{family, placeholders};
 use crate::args::{self, CompareFlags, Given, LearningRate, ModeName, ModeSetting, ModeSpec, TrainingFlags};
 use crate::error::{Failure, Outcome};
 use crate::evaluation::family::Family;
@@ -69,8 +68,9 @@ impl Conditions {
             // Each worker is one client, so the default buffer would wait for all of them, much as fedavg does.
             modes.retain(|mode| mode.name != ModeName::Fedbuff);
         }
-        if given.value("model").map(Family::of_model) == Some(Family::Ratings) && !given.has("modes") {
-            // Its embedding tables cannot take local steps.
+        if given.value("model").is_some_and(|name| !Family::of_model(name).can_federate())
+            && !given.has("modes")
+        {
             modes.retain(|mode| !mode.name.is_federated());
         }
         if workload.script().is_none() && modes.iter().any(|mode| mode.name == ModeName::Diloco) {
@@ -515,10 +515,7 @@ impl Conditions {
             self.shared.set_default("clients", CLIENTS.max(flags.cluster.workers));
         }
         if self.modes.iter().any(|mode| !mode.name.is_federated()) {
-            self.shared.set_default(
-                "batch-size",
-                if self.family() == Some(Family::Ratings) { recommender::BATCH_SIZE } else { BATCH_SIZE },
-            );
+            self.shared.set_default("batch-size", family::batch_size(self.family().unwrap_or_default()));
         }
         // The learning rate is constant, like that of the clients.
         self.shared.set_default("schedule", "constant");

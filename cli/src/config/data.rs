@@ -15,7 +15,8 @@ use super::settings::default_shards_per_server;
 use super::{family, federated, model_choice, privacy, recommender, rules};
 use crate::error::{Failure, OrExit, Outcome};
 use crate::evaluation::dataset::is_built_in;
-use crate::evaluation::family::{Family, RunData, load_data};
+use crate::evaluation::family::RunData;
+use crate::evaluation::load_data;
 use crate::run_dir::{MODEL_FILE, PLAN_FILE, read_plan};
 use crate::ui::format::pluralize;
 use crate::ui::warning_names::with_name;
@@ -53,8 +54,8 @@ impl RunConfig {
             self.check_declaration(script, &plan)?;
         }
         // A script with a strategy reads the file itself, and it may have tensors of any type.
-        if plan.training.share.is_none() && Family::of_plan(&plan) == Family::Dense {
-            self.adopt_initial_model(&mut plan)?;
+        if plan.training.share.is_none() {
+            self.adopt_initial_names(&mut plan)?;
         }
         if self.counts_clients() {
             let (partition, count) = (plan.clients.partition.clone(), self.count_clients(plan)?);

@@ -6,9 +6,12 @@ use windlass_common::optimizer::Optimizer;
 use windlass_common::plan::{LocalWork, Plan};
 
 use super::run_config::RunConfig;
-use super::{hashed, plan, recommender};
-use crate::error::Outcome;
+use super::{hashed, hashed_defaults, learning_rate, recommender};
+use crate::error::{Failure, Outcome};
 use crate::evaluation::family::{Family, RunData};
+
+/// The default batch size of a worker.
+pub(super) const BATCH_SIZE: u32 = 64;
 
 impl RunConfig {
     /// The family of a new run's model, or `None` if the data has yet to decide it. A rank other than 0 may also lack
@@ -28,6 +31,14 @@ impl RunConfig {
             Some(Family::Ratings) => self.draft_recommender(&name, plan),
             Some(Family::Hashed) => self.draft_hashed(&name, plan),
             Some(Family::Dense) | None => Ok(()),
+        }
+    }
+
+    /// Takes the inputs and the outputs from the file of `--init-from`. The other families need its plan, and their data.
+    pub(super) fn adopt_initial_names(&self, plan: &mut Plan) -> Outcome<()> {
+        match Family::of_plan(plan) {
+            Family::Dense => self.adopt_initial_model(plan),
+            Family::Hashed | Family::Ratings => Ok(()),
         }
     }
 
@@ -56,8 +67,24 @@ impl RunConfig {
             Some(Family::Hashed) => lr_of(&self.plan("any", None)?.plan),
             _ if self.settings.mode.name.is_federated() => LocalWork::default().rate,
             Some(Family::Ratings) => recommender::base_lr(self.recommender_optimizer(0.0)?),
-            Some(Family::Dense) | None => plan::base_lr(&optimizer),
+            Some(Family::Dense) | None => learning_rate::base_lr(&optimizer),
         })
+    }
+
+    /// Checks that a study can train the model.
+    pub(super) fn check_fit_for_study(&self) -> Outcome<()> {
+        let (problem, hint) = match self.family().unwrap_or_default() {
+            Family::Dense => return Ok(()),
+            Family::Hashed => (
+                "a study cannot train logistic, linear or fm, because they need an index of all data",
+                "use `windlass train --mode fedavg`, or a script",
+            ),
+            Family::Ratings => (
+                "a study cannot train `--model mf`, because federated modes do not support embedding tables",
+                "use `windlass train` or `windlass join`",
+            ),
+        };
+        Err(Failure::usage(problem).with_hint(hint))
     }
 
     /// The optimizer that the flags would give a plan's model.
@@ -73,17 +100,31 @@ impl RunConfig {
     }
 }
 
+/// The default batch size in the modes that push gradients, unless the data decides it.
+pub(super) fn batch_size(family: Family) -> u32 {
+    if family == Family::Ratings { recommender::BATCH_SIZE } else { BATCH_SIZE }
+}
+
+/// A flag to retry a diverged run with: a tenth of its learning rate, and at most the default.
+pub(crate) fn lower_lr_flag(plan: &Plan) -> String {
+    let flag = if plan.mode.local().is_some() { "--local-lr" } else { "--lr" };
+    // A tenth of 0.7 is 0.06999999999999999.
+    format!("{flag} {}", hashed_defaults::rounded((lr_of(plan) / 10.0).min(default_lr(plan))))
+}
+
 /// The learning rate of a plan's gradient steps.
-pub(super) fn lr_of(plan: &Plan) -> f64 {
+fn lr_of(plan: &Plan) -> f64 {
     plan.mode.local().map_or(plan.schedule.rate, |local| local.rate)
 }
 
 /// The highest default of [`lr_of`].
-pub(super) fn default_lr(plan: &Plan) -> f64 {
+fn default_lr(plan: &Plan) -> f64 {
     match Family::of_plan(plan) {
         _ if plan.mode.local().is_some() => LocalWork::default().rate,
         Family::Ratings => recommender::default_lr(plan),
-        Family::Dense | Family::Hashed => plan::default_lr(&plan.optimizer, &plan.mode, plan.cluster.workers),
+        Family::Dense | Family::Hashed => {
+            learning_rate::default_lr(&plan.optimizer, &plan.mode, plan.cluster.workers)
+        }
     }
 }
 

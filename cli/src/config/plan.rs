@@ -1,17 +1,17 @@
 //! Builds the part of a plan that follows from the flags, without loading any data.
 
 use windlass_common::exit::Exit;
-use windlass_common::optimizer::Optimizer;
 use windlass_common::plan::{
     Aggregation, CUSTOM_MODEL, Cluster, Codecs, Data, FORMAT, Membership, Mode, Model, Partition, Plan,
     Sampler, Schema, StaleGradientPolicy, SyncInterval, Training, WORKERS_MAX,
 };
 use windlass_common::schedule::{Schedule, ScheduleShape};
 
+use super::family::BATCH_SIZE;
+use super::learning_rate::default_lr;
 use super::model_spec::ModelSpec;
-use super::run_config::{DEFAULT_MODEL, LR_FACTOR_MAX, RunConfig};
-use super::settings::BATCH_SIZE;
-use super::{family, federated, hashed_defaults, privacy, rules};
+use super::run_config::{DEFAULT_MODEL, RunConfig};
+use super::{federated, privacy, rules};
 use crate::args::{MembershipFlag, ModeName, OrInf};
 use crate::error::{Failure, OrExit, Outcome};
 
@@ -226,45 +226,5 @@ impl RunConfig {
             ModeName::Fedbuff => Mode::Fedbuff { buffer, scaling, local: federated::local_work(self) },
             ModeName::Fedasync => Mode::Fedasync { scaling, local: federated::local_work(self) },
         }
-    }
-}
-
-/// A flag to retry a diverged run with: a tenth of its learning rate, and at most the default.
-pub(crate) fn lower_lr_flag(plan: &Plan) -> String {
-    let flag = if plan.mode.local().is_some() { "--local-lr" } else { "--lr" };
-    // A tenth of 0.7 is 0.06999999999999999.
-    format!("{flag} {}", hashed_defaults::rounded((family::lr_of(plan) / 10.0).min(family::default_lr(plan))))
-}
-
-/// The default peak learning rate. Averaging n gradients allows an n times higher one (Goyal et al. 2017, section
-/// 2.1), up to a limit. Adaptive optimizers use the same one for any n.
-pub(super) fn default_lr(optimizer: &Optimizer, mode: &Mode, workers: u32) -> f64 {
-    let is_adaptive =
-        !matches!(optimizer, Optimizer::Sgd(_) | Optimizer::Momentum(_) | Optimizer::Nesterov(_));
-    let averaged = match mode {
-        Mode::Fedasync { .. } => return 0.6,
-        // A server learning rate of 1 adopts the clients' average as it is.
-        Mode::Fedavg(_) | Mode::Fedbuff { .. } if !is_adaptive => return 1.0,
-        Mode::Sync { backup } => workers.saturating_sub(*backup),
-        Mode::Softsync { buffer, .. } => *buffer,
-        Mode::Async { .. } | Mode::Ssp { .. } | Mode::Fedavg(_) | Mode::Fedbuff { .. } => 1,
-    };
-    let factor = if is_adaptive { 1 } else { averaged.clamp(1, LR_FACTOR_MAX) };
-    // Dividing by the inverse gives 0.3, where multiplying would give 0.30000000000000004.
-    if factor == 1 { base_lr(optimizer) } else { f64::from(factor) / base_lr(optimizer).recip() }
-}
-
-/// The default learning rate for steps that use a single gradient.
-pub(super) fn base_lr(optimizer: &Optimizer) -> f64 {
-    match optimizer {
-        Optimizer::Sgd(_) | Optimizer::Ftrl(_) => 0.1,
-        // With momentum 0.9, the velocity sums about ten gradients.
-        Optimizer::Momentum(_) | Optimizer::Nesterov(_) => 0.01,
-        Optimizer::Adagrad(_) => 0.01,
-        Optimizer::Rmsprop(_) | Optimizer::Adam(_) | Optimizer::Adamw(_) => 0.001,
-        // It receives the workers' local updates, as federated modes do.
-        Optimizer::Delayed(_) => 1.0,
-        // About 10^-1.5, the best server learning rate for several tasks in Reddi et al. 2021.
-        Optimizer::FedAdagrad(_) | Optimizer::FedAdam(_) | Optimizer::FedYogi(_) => 0.03,
     }
 }

@@ -132,7 +132,7 @@ pub(super) const RULES: &[Rule] = &[
     rule("stall-timeout",      All,             ANY,       Changes),
 
     rule("epochs",             NoScript,        ANY,       Changes),
-    rule("batch-size",         NoScript,        ANY,       Keeps(|c, p| p.mode.local().map_or(is_left_to_data(c, p, "batch-size") || c.batch_size_for(p.ratings().is_some()) == Some(p.training.batch), |local| local.batch == local_work(c).batch))),
+    rule("batch-size",         NoScript,        ANY,       Keeps(|c, p| p.mode.local().map_or(is_left_to_data(c, p, "batch-size") || c.batch_size_for(Family::of_plan(p)) == Some(p.training.batch), |local| local.batch == local_work(c).batch))),
     rule("lr",                 ServerOptimizer, ANY,       Changes),
     rule("optimizer",          ServerOptimizer, ANY,       Keeps(same_optimizer)),
     rule("weight-decay",       ServerOptimizer, ANY,       Keeps(|c, p| c.settings.optimization.weight_decay.is_none_or(|decay| { p.optimizer }.weight_decay_mut().copied() == Some(decay)))),

@@ -8,15 +8,13 @@ use windlass_common::plan::{
     DecimalSeparator, POLYNOMIAL_EXPONENT, Partition, Plan, SERVERS_MAX, Schema, StalenessScaling, Topology,
 };
 
+use super::family;
 use super::model_spec::ModelSpec;
-use super::recommender;
 use super::run_config::RunConfig;
 use crate::args::{DecimalFlag, LearningRate, MembershipFlag, MissingFlag, OrInf};
 use crate::error::{Failure, OrExit, Outcome};
 use crate::evaluation::family::Family;
 
-/// The default batch size of a worker.
-pub(super) const BATCH_SIZE: u32 = 64;
 /// The default number of servers, unless the nodes are known.
 const SERVERS: u32 = 2;
 /// The default number of buckets of a large model. Only the first bucket's push and the last one's reply have a link to
@@ -28,12 +26,12 @@ const PARAMETERS_PER_SERVER: u64 = 1 << 15;
 impl RunConfig {
     /// The batch size of a worker in modes that push gradients; `None` for `inf`.
     pub(super) fn batch_size(&self) -> Option<u32> {
-        self.batch_size_for(self.family() == Some(Family::Ratings))
+        self.batch_size_for(self.family().unwrap_or_default())
     }
 
     /// As [`Self::batch_size`], for a run whose kind of model is known from its plan.
-    pub(super) fn batch_size_for(&self, is_recommender: bool) -> Option<u32> {
-        let default = if is_recommender { recommender::BATCH_SIZE } else { BATCH_SIZE };
+    pub(super) fn batch_size_for(&self, model: Family) -> Option<u32> {
+        let default = family::batch_size(model);
         self.settings.optimization.batch_size.map_or(Some(default), |OrInf(size)| size)
     }
 
@@ -102,8 +100,7 @@ impl RunConfig {
         let is_useful = |servers: u32, layout: &Layout| {
             !is_whole || servers <= SERVERS || layout.total() >= u64::from(servers) * PARAMETERS_PER_SERVER
         };
-        let has_tables = self.family().is_some_and(|family| family != Family::Dense)
-            && !self.settings.mode.name.is_federated();
+        let has_tables = self.family().unwrap_or_default().has_tables(self.settings.mode.name.is_federated());
         let can_split = |servers: &u32| {
             let shards = servers.saturating_mul(cluster.shards_per_server.unwrap_or(1));
             has_tables

@@ -13,7 +13,6 @@ use super::run_config::{RunConfig, Workload};
 use super::settings::default_shards_per_server;
 use crate::args::{Given, ModeName, SERVE_CHANGEABLE, SERVE_FIXED, SERVE_ROOT_ONLY, ServeFlags, is_listed};
 use crate::error::{Failure, OrExit, Outcome};
-use crate::evaluation::family::Family;
 use crate::ui::remark;
 
 /// Checks that every flag applies to a study, or to a combiner.
@@ -81,18 +80,7 @@ pub(crate) fn new_plan(
         Some(_) => config.workload = Workload::Script { command: Vec::new() },
         None => config.init_from.clone_from(&flags.init_from),
     }
-    if config.family() == Some(Family::Ratings) {
-        return Err(Failure::usage(
-            "a study cannot train `--model mf`, because federated modes do not support embedding tables",
-        )
-        .with_hint("use `windlass train` or `windlass join`"));
-    }
-    if config.family() == Some(Family::Hashed) {
-        return Err(Failure::usage(
-            "a study cannot train logistic, linear or fm, because they need an index of all data",
-        )
-        .with_hint("use `windlass train --mode fedavg`, or a script"));
-    }
+    config.check_fit_for_study()?;
     let mut plan = match &config.stored_plan {
         Some(_) => adopt(config.draft(name)?, given)?,
         None => config.plan(name, script)?.plan,

@@ -1,15 +1,17 @@
-//! Evaluates and applies a trained dense classifier.
+//! Evaluates and applies a dense classifier, during its run and afterwards.
 
 use std::path::Path;
+use std::sync::Arc;
 
 use windlass_common::exit::Exit;
 use windlass_common::plan::Plan;
+use windlass_common::records::Metrics;
 use windlass_worker::data::{self, BatchBuffer, Data, DataNames};
 use windlass_worker::models::by_name;
 
 use super::dataset::{self, fingerprint};
-use super::family::{Prediction, Remark, Rows, RunData, SavedModel, TestResults, as_warnings};
-use super::scorer::all_cores;
+use super::family::{Labels, Prediction, Remark, Rows, RunData, SavedModel, TestResults, as_warnings};
+use super::scorer::{ClientSplit, Scorer, all_cores};
 use crate::error::{Failure, OrExit, Outcome};
 use crate::run_dir::model_file;
 
@@ -93,5 +95,42 @@ impl SavedModel for Classifier {
             }
         }
         Ok(())
+    }
+}
+
+impl RunData for Scorer {
+    fn evaluate_file(&self, file: &Path, plan: &Plan, known: Option<Metrics>) -> Outcome<Metrics> {
+        known.map_or_else(
+            || self.metrics(&model_file::load(file, plan)?, all_cores()).or_exit(Exit::System),
+            Ok,
+        )
+    }
+
+    fn evaluate_on_all_cores(&self, parameters: &Arc<Vec<f32>>) -> Result<Metrics, String> {
+        self.metrics(parameters, all_cores()).map_err(|error| error.to_string())
+    }
+
+    fn labels(&self) -> Labels {
+        Labels::Classes(self.label_counts())
+    }
+
+    fn prediction_counts(&self, file: &Path, plan: &Plan) -> Option<Vec<u64>> {
+        self.count_predictions(&model_file::load(file, plan).ok()?, all_cores()).ok()
+    }
+
+    fn split(&self) -> Option<&ClientSplit> {
+        self.client_split()
+    }
+
+    fn bytes(&self) -> (u64, u64) {
+        (self.train().bytes(), self.test().bytes())
+    }
+
+    fn remarks(&self) -> Vec<String> {
+        as_warnings(self.train().warnings().iter().chain(self.test().warnings()))
+    }
+
+    fn in_memory(&self) -> Option<&Scorer> {
+        Some(self)
     }
 }

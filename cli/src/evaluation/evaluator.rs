@@ -15,7 +15,6 @@ use windlass_ps::evaluates_rows_on_demand;
 use windlass_worker::client::ClientError;
 use windlass_worker::observer::{SnapshotReader, SnapshotResult};
 
-use super::family::RunData;
 use super::scorer::Scorer;
 use crate::error::{Failure, OrExit, Outcome};
 
@@ -72,19 +71,6 @@ impl EvalBackend for Scorer {
     /// Uses one thread, and leaves the other cores to training.
     fn evaluate(&self, parameters: &Arc<Vec<f32>>) -> Result<Metrics, String> {
         self.metrics(parameters, 1).map_err(|error| error.to_string())
-    }
-}
-
-/// Evaluates a built-in model on all cores.
-pub(crate) struct OnAllCores(pub(crate) Arc<dyn RunData>);
-
-impl EvalBackend for OnAllCores {
-    fn evaluate(&self, parameters: &Arc<Vec<f32>>) -> Result<Metrics, String> {
-        self.0.evaluate_on_all_cores(parameters)
-    }
-
-    fn rows(&self) -> Vec<(TableId, &[u64])> {
-        self.0.rows()
     }
 }
 

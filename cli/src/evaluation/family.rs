@@ -4,24 +4,20 @@ use std::fmt::Debug;
 use std::path::Path;
 use std::sync::Arc;
 
+use windlass_common::ids::TableId;
 use windlass_common::plan::Plan;
 use windlass_common::records::Metrics;
 use windlass_worker::models::{EvalMetrics, HashedModel, MatrixFactorization};
 
-use super::classifier::Classifier;
-use super::dataset;
 use super::evaluator::EvalBackend;
-use super::hashed::HashedScorer;
-use super::hashed_model::TrainedHashed;
-use super::ratings::RatingScorer;
-use super::recommender::Recommender;
 use super::scorer::{ClientSplit, Scorer};
 use crate::error::Outcome;
 
 /// The kinds of model, which differ in how they hold their data and their parameters.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Family {
     /// The networks, and every custom model.
+    #[default]
     Dense,
     /// `logistic`, `linear` and `fm`.
     Hashed,
@@ -45,30 +41,36 @@ impl Family {
             (None, None) => Self::Dense,
         }
     }
-}
 
-/// Loads the data of a built-in model's plan, or a copy of it at `path`.
-///
-/// # Errors
-/// If the data is missing, or is not the plan's.
-pub(crate) fn load_data(plan: &Plan, path: Option<&Path>) -> Outcome<Arc<dyn RunData>> {
-    Ok(match (Family::of_plan(plan), plan.ratings()) {
-        (_, Some(schema)) => Arc::new(RatingScorer::of_plan(plan, schema, path)?),
-        (Family::Hashed, _) => Arc::new(HashedScorer::of_plan(plan, path)?),
-        _ => Arc::new(dataset::of_plan(plan, path)?),
-    })
-}
+    /// Whether the launcher has all examples in memory, so that it can train and evaluate the model by itself.
+    pub(crate) fn is_in_memory(self) -> bool {
+        self == Self::Dense
+    }
 
-/// Loads a file of a plan's built-in model.
-///
-/// # Errors
-/// If a file is unreadable, or does not match the plan.
-pub(crate) fn load_model(file: &Path, plan: &Plan) -> Outcome<Box<dyn SavedModel>> {
-    Ok(match (Family::of_plan(plan), plan.ratings()) {
-        (_, Some(schema)) => Box::new(Recommender::load(file, plan, schema.scale)?),
-        (Family::Hashed, _) => Box::new(TrainedHashed::load(file, plan)?),
-        _ => Box::new(Classifier::load(file, plan)?),
-    })
+    /// Whether the model can train in a federated mode, whose local steps embedding tables cannot take.
+    pub(crate) fn can_federate(self) -> bool {
+        self != Self::Ratings
+    }
+
+    /// Whether the model has embedding tables in a federated mode, or in the others.
+    pub(crate) fn has_tables(self, is_federated: bool) -> bool {
+        self != Self::Dense && !is_federated
+    }
+
+    /// Whether each step allocates large buffers for the rows of its batch.
+    pub(crate) fn has_large_batches(self) -> bool {
+        self == Self::Hashed
+    }
+
+    /// Whether the defaults have no penalty, so that rare ids soon overfit.
+    pub(crate) fn overfits_quickly(self) -> bool {
+        self == Self::Hashed
+    }
+
+    /// The most examples that a search for the learning rate holds out. Click logs often have few positives.
+    pub(crate) fn validation_max(self) -> u64 {
+        if self == Self::Hashed { 50_000 } else { 5_000 }
+    }
 }
 
 /// What the launcher holds of a built-in model's data, to evaluate the run on.
@@ -109,6 +111,19 @@ pub(crate) trait RunData: EvalBackend + Debug {
     /// The data itself, which is in memory only for a dense model.
     fn in_memory(&self) -> Option<&Scorer> {
         None
+    }
+}
+
+/// Evaluates a built-in model on all cores.
+pub(crate) struct OnAllCores(pub(crate) Arc<dyn RunData>);
+
+impl EvalBackend for OnAllCores {
+    fn evaluate(&self, parameters: &Arc<Vec<f32>>) -> Result<Metrics, String> {
+        self.0.evaluate_on_all_cores(parameters)
+    }
+
+    fn rows(&self) -> Vec<(TableId, &[u64])> {
+        self.0.rows()
     }
 }
 

@@ -6,6 +6,7 @@ pub(crate) mod evaluator;
 pub(crate) mod family;
 mod hashed;
 mod hashed_model;
+mod load;
 pub(crate) mod memo;
 pub(crate) mod mnist;
 pub(crate) mod ratings;
@@ -13,3 +14,4 @@ pub(crate) mod recommender;
 pub(crate) mod scorer;
 
 pub(crate) use hashed::{HashedScorer, SAMPLE_ROWS_MAX, client_rows};
+pub(crate) use load::{load_data, load_model};

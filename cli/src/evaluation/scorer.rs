@@ -1,21 +1,13 @@
 //! Evaluates a built-in model on its data, with the same result for any number of threads.
 
-use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::{fmt, thread};
 
-use windlass_common::exit::Exit;
 use windlass_common::metric::{AUC, auc};
-use windlass_common::plan::Plan;
 use windlass_common::records::Metrics;
 use windlass_worker::data::partition::ClassTable;
 use windlass_worker::data::{BatchBuffer, Data, Dataset};
 use windlass_worker::models::{Batch, EvalMetrics, Model, ModelError, by_name};
-
-use super::family::{Labels, RunData, as_warnings};
-use crate::error::{OrExit, Outcome};
-use crate::run_dir::model_file;
 
 /// Examples per forward pass. Their scores are summed in order, whichever thread computed them.
 const CHUNK: usize = 250;
@@ -62,6 +54,10 @@ impl fmt::Debug for Scorer {
 impl Scorer {
     pub(crate) fn new(model: String, data: Data, split: Option<ClientSplit>) -> Self {
         Self { model, test: data.test, train: data.train, split }
+    }
+
+    pub(super) fn client_split(&self) -> Option<&ClientSplit> {
+        self.split.as_ref()
     }
 
     /// The training data.
@@ -149,8 +145,23 @@ impl Scorer {
     }
 
     /// The number of test examples of each class.
-    fn label_counts(&self) -> Vec<u64> {
+    pub(super) fn label_counts(&self) -> Vec<u64> {
         self.count_classes(self.test.labels().iter().map(|&label| label as usize))
+    }
+
+    /// The number of test examples for which these parameters predict each class.
+    ///
+    /// # Errors
+    /// If the model cannot be built.
+    pub(super) fn count_predictions(
+        &self,
+        parameters: &[f32],
+        threads: usize,
+    ) -> Result<Vec<u64>, ModelError> {
+        let likeliest = |row: &[f32]| {
+            (1..row.len()).fold(0, |best, class| if row[class] > row[best] { class } else { best })
+        };
+        Ok(self.count_classes(self.map_probabilities(parameters, threads, likeliest)?.into_iter()))
     }
 
     /// The accuracy of always predicting the most common class of the test set.
@@ -195,48 +206,6 @@ impl Scorer {
             self.test.gather(indices, gathered);
             Ok(work(&mut **model, gathered.batch()))
         })
-    }
-}
-
-impl RunData for Scorer {
-    fn evaluate_file(&self, file: &Path, plan: &Plan, known: Option<Metrics>) -> Outcome<Metrics> {
-        known.map_or_else(
-            || self.metrics(&model_file::load(file, plan)?, all_cores()).or_exit(Exit::System),
-            Ok,
-        )
-    }
-
-    fn evaluate_on_all_cores(&self, parameters: &Arc<Vec<f32>>) -> Result<Metrics, String> {
-        self.metrics(parameters, all_cores()).map_err(|error| error.to_string())
-    }
-
-    fn labels(&self) -> Labels {
-        Labels::Classes(self.label_counts())
-    }
-
-    fn prediction_counts(&self, file: &Path, plan: &Plan) -> Option<Vec<u64>> {
-        let likeliest = |row: &[f32]| {
-            (1..row.len()).fold(0, |best, class| if row[class] > row[best] { class } else { best })
-        };
-        let classes =
-            self.map_probabilities(&model_file::load(file, plan).ok()?, all_cores(), likeliest).ok()?;
-        Some(self.count_classes(classes.into_iter()))
-    }
-
-    fn split(&self) -> Option<&ClientSplit> {
-        self.split.as_ref()
-    }
-
-    fn bytes(&self) -> (u64, u64) {
-        (self.train.bytes(), self.test.bytes())
-    }
-
-    fn remarks(&self) -> Vec<String> {
-        as_warnings(self.train.warnings().iter().chain(self.test.warnings()))
-    }
-
-    fn in_memory(&self) -> Option<&Scorer> {
-        Some(self)
     }
 }
 

@@ -24,7 +24,8 @@ use super::signals::Interrupts;
 use super::supervisor::{RunOutcome, Supervisor, until};
 use crate::config::{RunConfig, lower_lr_flag};
 use crate::error::{Failure, Outcome};
-use crate::evaluation::evaluator::{EvalBackend, EvalTiming, OnAllCores};
+use crate::evaluation::evaluator::{EvalBackend, EvalTiming};
+use crate::evaluation::family::OnAllCores;
 use crate::hosts::{Hardware, note_small_buffers};
 use crate::ui::shell;
 

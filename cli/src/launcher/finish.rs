@@ -95,9 +95,7 @@ pub(super) fn record_success(
         }
         // The final model is always the last evaluation, even if it falls between two evaluation points.
         // It also differs from the last point if a script has loaded other weights since, or a shard has applied more.
-        let differs = |last: &Evaluation| {
-            last.examples < result.examples || plan.ratings().is_none() && last.metrics != result.metrics
-        };
+        let differs = |last: &Evaluation| last.examples < result.examples || last.metrics != result.metrics;
         if launcher.evaluations.last().is_none_or(differs) {
             json_lines::print_evaluation(&result, options)?;
             MetricsWriter::new(directory, plan).add_evaluation(&result);

@@ -24,6 +24,7 @@ use super::rendezvous::{Node, NodeSpec, listen_ip};
 use super::restarts::Restarts;
 use super::script::{Admission, MODULES_VARIABLE, Script, ScriptWorkers};
 use crate::error::{Failure, OrExit, Outcome};
+use crate::evaluation::family::Family;
 use crate::hosts::{Cluster, FIRST_PORT, PORTS, RemoteHost, UnnamedKeys, host_and_port};
 use crate::run_dir::discovery::RunDiscovery;
 use crate::run_dir::{OBSERVER_FILE, PLAN_FILE};
@@ -85,7 +86,7 @@ impl Processes {
             script,
             node,
             cluster: options.cluster.clone(),
-            has_large_messages: programs.is_script || plan.hashed().is_some(),
+            has_large_messages: programs.is_script || Family::of_plan(plan).has_large_batches(),
             programs,
             directory: directory.to_owned(),
             connect_timeout_s: options.connect_timeout_s,

@@ -38,7 +38,7 @@ impl Datasets {
         if !is_built_in(&plan.model.name) {
             return Err("only its own program can evaluate a custom model".into());
         }
-        if Family::of_plan(plan) != Family::Dense {
+        if !Family::of_plan(plan).is_in_memory() {
             return Err("a report needs only the data of dense models".into());
         }
         if let Some((path, has_matched)) = &mut self.copy

@@ -14,7 +14,8 @@ use super::metric_choice::MetricChoice;
 use super::timeline::Timeline;
 use crate::args::ModeName;
 use crate::error::{Failure, OrExit, Outcome};
-use crate::evaluation::family::{self, Family, RunData};
+use crate::evaluation::family::{Family, RunData};
+use crate::evaluation::load_data;
 use crate::evaluation::scorer::Scorer;
 use crate::run_dir::ranking::Ranking;
 use crate::run_dir::tail::Tail;
@@ -274,10 +275,10 @@ impl RunRecord {
         let (Some(summary), None) = (self.completed(), self.final_evaluation()) else { return };
         let evaluate =
             |data: &dyn RunData| data.evaluate_file(&self.directory.join(MODEL_FILE), &self.plan, None);
-        let metrics = match (scorer, Family::of_plan(&self.plan)) {
-            (Ok(scorer), _) => evaluate(scorer).map_err(|failure| failure.message()),
-            (Err(reason), Family::Dense) => Err(reason.to_owned()),
-            _ => family::load_data(&self.plan, None)
+        let metrics = match scorer {
+            Ok(scorer) => evaluate(scorer).map_err(|failure| failure.message()),
+            Err(reason) if Family::of_plan(&self.plan).is_in_memory() => Err(reason.to_owned()),
+            _ => load_data(&self.plan, None)
                 .and_then(|data| evaluate(&*data))
                 .map_err(|failure| failure.message()),
         };

@@ -12,8 +12,7 @@ use serde::Deserialize;
 use windlass_checkpoint::{HeaderError, SCHEMA_METADATA_KEY, SafetensorsHeader, write_model};
 use windlass_common::exit::Exit;
 use windlass_common::layout::Layout;
-use windlass_common::plan::{Plan, Schema};
-use windlass_worker::models::by_name;
+use windlass_common::plan::{CUSTOM_MODEL, Plan, Schema};
 
 use crate::error::{Failure, OrExit, Outcome};
 use crate::run_dir::{MODEL_FILE, PLAN_FILE, read_plan};
@@ -95,7 +94,7 @@ pub(crate) fn find_built_in(path: &Path) -> Outcome<(Plan, PathBuf)> {
             "finish the run with `windlass train --resume`, or save a model with `windlass checkpoint export`",
         );
     }
-    if plan.ratings().is_none() && plan.hashed().is_none() && by_name(&plan.model.name).is_err() {
+    if plan.model.name == CUSTOM_MODEL {
         return failure(
             format!(
                 "the run in {} trained a custom model, and this command requires a built-in one",

@@ -56,7 +56,7 @@ pub(super) async fn train(
         return Ok(baselines);
     }
     let mut baselines = vec![of_pooled(&record, pooled.tuning.is_some())];
-    if Family::of_plan(&record.plan) == Family::Dense && record.plan.clients.count > 1 {
+    if Family::of_plan(&record.plan).is_in_memory() && record.plan.clients.count > 1 {
         remark(&format!("baseline: {} clients alone", record.plan.clients.count));
         let plan = record.plan;
         // The learning rate that is best for all the data can be too high for a small part.

@@ -222,7 +222,7 @@ const COMPARISON_FLAGS: [(&str, &str, &str); 14] = [
     ("sync-every", "5", "--modes diloco -- script"),
 ];
 /// The flags that `compare` never takes for a dense model, with a part of the error.
-const REJECTED_FLAGS: [(&str, &str, &str); 16] = [
+const REJECTED_FLAGS: [(&str, &str, &str); 17] = [
     ("overlap", "", "requires a script"),
     ("metric-pattern", "(1)", "requires a script"),
     ("collect", "file", "requires a script"),
@@ -233,6 +233,7 @@ const REJECTED_FLAGS: [(&str, &str, &str); 16] = [
     ("buffer", "2", "fedbuff:4"),
     ("variable", "w:8 --examples 9", "cannot be used with"),
     ("examples", "9", "--variable"),
+    ("task", "regression --model softmax", "predict only classes"),
     ("categorical", "a", "requires `--model logistic"),
     ("hash-bits", "9", "requires `--model logistic"),
     ("user-column", "a", "requires `--model mf"),

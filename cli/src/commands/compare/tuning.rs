@@ -12,15 +12,11 @@ use super::search::{self, DECADE, HALF, Score, Search, Start, THIRD, Trial, shif
 use super::setup::{Candidate, Setup};
 use crate::args::ModeName;
 use crate::error::Outcome;
-use crate::evaluation::family::Family;
 use crate::launcher::experiment::Experiment;
 use crate::reporting::{Run, RunRecord, VALIDATION_PREFIX};
 
 /// By default, one in this many training examples is held out, up to a limit.
 const VALIDATION_PARTS: u64 = 5;
-const VALIDATION_MAX: u64 = 5_000;
-/// The limit for models with hashed features, whose data often has few positives.
-const HASHED_VALIDATION_MAX: u64 = 50_000;
 /// The usual number of trials of a search that starts from a neighbor.
 const TRIALS_FROM_NEIGHBOR: usize = 4;
 
@@ -254,11 +250,7 @@ pub(super) fn trial(setup: &Setup, candidate: &Candidate, lr: f64) -> Outcome<Ex
         return Ok(Experiment { directory, adopted_as: Some(run.directory), ..run });
     }
     let (group, settings) = (&setup.groups[candidate.group], &mut run.config.settings);
-    let held_out_max = if group.conditions.family() == Some(Family::Hashed) {
-        HASHED_VALIDATION_MAX
-    } else {
-        VALIDATION_MAX
-    };
+    let held_out_max = group.conditions.family().unwrap_or_default().validation_max();
     let held_out = (group.examples / VALIDATION_PARTS).clamp(1, held_out_max);
     settings.data.validation = group.conditions.validation.unwrap_or(held_out);
     settings.federated.rounds = None;

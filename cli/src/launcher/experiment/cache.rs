@@ -82,7 +82,7 @@ impl Record {
             && match key {
                 Key::Plan(plan) => run_dir::read_plan(&directory.join(PLAN_FILE)).is_ok_and(|mut stored| {
                     // The fingerprint covers the cells that were filled in. Before format 13, a table without any had no means.
-                    if stored.format < 13 && plan.hashed().is_none() {
+                    if stored.format < 13 {
                         stored.data.schema.missing.clone_from(&plan.data.schema.missing);
                     }
                     Plan { name: plan.name.clone(), format: plan.format, ..stored }.to_text()

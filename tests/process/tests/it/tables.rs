@@ -90,7 +90,7 @@ fn a_table_is_learned_as_it_is_and_new_rows_are_matched_by_name() {
     windlass(path, "eval run --data unknown.csv").failed(3, &says);
 
     let bytes = model(&path.join("run"));
-    let names = r#"{\"classes\":[\"ash\",\"beech\",\"oak\"],\"features\":[\"year\",\"width\",\"weight\"]}"#;
+    let names = r#"{\"classes\":[\"ash\",\"beech\",\"oak\"],\"features\":[\"year\",\"width\",\"weight\"],\"missing\":{"#;
     assert!(String::from_utf8_lossy(&bytes).contains(names));
 }
 
