@@ -141,13 +141,13 @@ def train_on_clicks(name: str, mode: str) -> dict[str, float]:
 
 
 def speed() -> None:
-    """Prints the medians of three rounds, in which the systems take turns."""
+    """Prints the medians of three rounds, in which the systems take turns. It counts the whole command."""
     rounds = []
     for _ in range(3):
         seconds = {"Vowpal Wabbit": vw("-d clicks.vw --loss_function logistic -f model.vw")}
         for mode in "sync", "async":
             show(mode, figures := train_on_clicks("clicks", mode))
-            seconds[mode] = figures["CPU-s of the cluster"]
+            seconds[mode] = figures["CPU-s of the cluster"] + figures["CPU-s of the launcher"]
         rounds.append(seconds)
     show("Vowpal Wabbit", {"AUC": vw_auc("held.vw")})
     for system in rounds[0]:
