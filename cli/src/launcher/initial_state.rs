@@ -29,8 +29,8 @@ pub(super) enum InitialState {
 
 impl InitialState {
     /// Converts a saved model's parameters to those that the run trains. `origin` is the plan that has saved them.
-    fn of_saved(mut parameters: Vec<f32>, file: &Path, plan: &Plan, origin: Option<&Plan>) -> Self {
-        let hashed = origin.and_then(Plan::hashed).cloned();
+    fn of_saved(mut parameters: Vec<f32>, file: &Path, plan: &Plan, origin: &Plan) -> Self {
+        let hashed = origin.hashed().cloned();
         let factors = hashed.as_ref().and_then(|hashed| hashed.factors);
         Schema { hashed, ..plan.result_schema() }.begin(&plan.model.variables, &mut parameters);
         Self::Saved(parameters, plan.has_tables().then(|| tables_path(file)), factors)
@@ -45,8 +45,8 @@ impl InitialState {
     }
 }
 
-/// Loads a saved model. `origin` is the plan of its run, if that is known.
-pub(super) fn load(file: &Path, plan: &Plan, origin: Option<&Plan>) -> Outcome<InitialState> {
+/// Loads a saved model. `origin` is the plan of its run.
+pub(super) fn load(file: &Path, plan: &Plan, origin: &Plan) -> Outcome<InitialState> {
     Ok(InitialState::of_saved(model_file::load(file, plan)?, file, plan, origin))
 }
 
@@ -96,7 +96,7 @@ pub(super) fn extend_finished_run(
     let (result, previous) = (directory.join(MODEL_FILE), directory.join(PREVIOUS_MODEL_FILE));
     let initial = match loaded {
         Some(loaded) => loaded,
-        None => InitialState::of_saved(model_file::load_trained(&result, plan)?, &result, plan, Some(plan)),
+        None => InitialState::of_saved(model_file::load_trained(&result, plan)?, &result, plan, plan),
     };
     write(&initial, directory, checkpoints, plan, InitialProgress { examples, steps, abandoned, rounds })?;
     std::fs::rename(&result, &previous)

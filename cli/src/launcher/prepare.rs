@@ -130,10 +130,10 @@ async fn start_new(
     plan.check().or_exit(Exit::Usage)?;
     // A script with a strategy has loaded the file itself.
     let initial_model = initial_model.filter(|_| plan.training.share.is_none());
-    let initial = initial_model
-        .map(|file| initial_state::load(&file, plan, config.initial_plan()?.as_ref()))
-        .transpose()?
-        .or(declared);
+    // Without a plan next to it, the file is taken to be of a run like this one.
+    let origin = config.initial_plan().ok().flatten();
+    let load = |file: PathBuf| initial_state::load(&file, plan, origin.as_ref().unwrap_or(plan));
+    let initial = initial_model.map(load).transpose()?.or(declared);
     let initial = initial.filter(|_| !plan.is_process_group());
     piped_data::save(plan, &directory)?;
     let checkpoints = aborted_start::guard(&directory, || {

@@ -362,8 +362,7 @@ impl List {
         self.add_unless("drop-column", schema.dropped.join(", ").as_str(), "");
         self.add_some("categories", (!schema.categories.is_empty()).then(|| digest(&schema.categories)));
         self.add_some("decimal", schema.decimal.as_ref().map(word));
-        // For a dense model, the fingerprint of the data covers the cells that were filled in.
-        self.add_some("missing", schema.hashed.as_ref().and(schema.missing.as_ref()).map(|_| "mean"));
+        self.add_some("missing", missing_policy(plan));
         self.add_some("scale", schema.scale.as_ref().map(digest));
         // The fingerprint covers the choice of columns, and the scale follows from the ratings.
         if let Some(RatingSchema { test_path, columns: _, header: _, row_penalty, scale: _ }) =
@@ -498,6 +497,19 @@ fn describe_model(plan: &Plan, initial: Option<&InitialModel>) -> Option<String>
 /// The name that a plan has for a variant.
 fn word(variant: &impl serde::Serialize) -> String {
     serde_json::to_string(variant).unwrap_or_default().trim_matches('"').to_owned()
+}
+
+/// The value of `--missing`, unless it is the run's default. That of a dense model is the mean from plan format 13 on,
+/// except for private data.
+fn missing_policy(plan: &Plan) -> Option<&'static str> {
+    let schema = &plan.data.schema;
+    let is_private = plan.clients.partition == Partition::Own || plan.aggregator.privacy.is_some();
+    let fills_by_default = plan.format > 12
+        && !is_private
+        && !schema.features.is_empty()
+        && plan.model.name != CUSTOM_MODEL
+        && schema.hashed.is_none();
+    (schema.missing.is_some() != fills_by_default).then_some(if fills_by_default { "error" } else { "mean" })
 }
 
 /// Eight digits that tell apart values that are too long to show.

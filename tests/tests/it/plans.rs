@@ -91,6 +91,20 @@ fn ratings_before_format_6_have_no_row_penalty() {
 }
 
 #[test]
+fn an_fm_saves_its_factors_only_from_format_13_on() {
+    let released = include_str!("../../released/f2d4cbfb/runs/fm/plan.toml");
+    let parse = |format, factors| {
+        let mut plan = Plan { format, ..Plan::parse(released).unwrap() };
+        plan.data.schema.hashed.as_mut().unwrap().factors = factors;
+        Plan::parse(&plan.to_text()).map(|parsed| assert_eq!(parsed, plan)).map_err(|error| error.to_string())
+    };
+    let factors = Some(windlass_common::embedding::Factors(2));
+    parse(12, None).unwrap();
+    parse(13, factors).unwrap();
+    assert!(parse(12, factors).unwrap_err().contains("requires format 13"));
+}
+
+#[test]
 fn link_latency_and_server_bandwidth_require_format_7() {
     let parse = |format, latency: Option<&str>, rate: Option<&str>| {
         let mut plan = Plan { format, ..Plan::parse(FORMAT_3).unwrap() };

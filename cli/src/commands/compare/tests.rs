@@ -134,7 +134,7 @@ const TRAINING_FLAGS: [(&str, &str, &str); 66] = [
     ("drop-column", "a", "--model mlp:2-4 --drop-column b"),
     ("categories", "a=1,0", "--model mlp:4-4 --categories a=0,1"),
     ("scale", "none", ""),
-    ("missing", "mean", ""),
+    ("missing", "error", ""),
     ("decimal", "point", ""),
     ("classes", "3,2,1,0", ""),
     ("validation", "200", ""),

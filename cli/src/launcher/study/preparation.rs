@@ -83,7 +83,7 @@ pub(super) fn start_from(
     plan: &Plan,
 ) -> Outcome<()> {
     let Some([parameters, state]) = description.map(Description::initial) else {
-        return initial_state::start_with(&initial_state::load(file, plan, None)?, directory, None, plan);
+        return initial_state::start_with(&initial_state::load(file, plan, plan)?, directory, None, plan);
     };
     let checkpoints = directory.join(CHECKPOINTS_DIRECTORY).display().to_string();
     let (parameters, state) = (ByteSource::Memory(&parameters), ByteSource::Memory(&state));
