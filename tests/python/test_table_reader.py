@@ -50,6 +50,7 @@ def result_of(workspace, run):
     return workspace.summary(run)["test_loss"], windlass(workspace, f"predict {run} --data plain.csv").stdout
 
 
+@pytest.mark.ci
 @each_family
 def test_every_variant_gives_the_same_model_and_the_same_evaluation(workspace, flags):
     variants = write_variants(workspace.path)
@@ -67,6 +68,7 @@ def test_every_variant_gives_the_same_model_and_the_same_evaluation(workspace, f
     assert len(windlass(workspace, "predict 0 --data unlabeled.csv").stdout.splitlines()) == 1 + 245
 
 
+@pytest.mark.ci
 @each_family
 def test_a_separate_test_set_can_be_any_variant(workspace, flags):
     variants = write_variants(workspace.path)

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 from workspace import ROOT, requires
 
-pytestmark = requires("pandas", "safetensors")
+pytestmark = [pytest.mark.ci, requires("pandas", "safetensors")]
 
 
 def windlass(workspace, command, code=0):
@@ -222,7 +222,6 @@ def test_an_fm_of_an_earlier_release_keeps_its_format_and_can_be_fine_tuned(work
     assert np.median(np.abs(before - after)) < 1e-5
 
 
-@pytest.mark.ci
 def test_predicting_needs_at_most_twice_the_memory_of_the_model(workspace):
     from safetensors.numpy import save_file
 
