@@ -1,12 +1,17 @@
 //! Runs `train` and `compare` on the hosts of `--hosts`.
 //!
-//! The user's command is the *controller*. It starts an *agent* on each host through SSH, and has the first agent start
-//! the same command again as the *leader*. The leader launches and supervises its runs like local ones, except that it
-//! starts some processes through its [`Cluster`]. The first agent passes those messages to the others over QUIC, so the
-//! hosts need neither the controller nor SSH access to each other.
+//! The user's command is the *controller*. It starts an *agent*, the hidden `windlass node`, on each host
+//! through SSH, and installs this build there if necessary. After copying the code and probing UDP, it has
+//! the first agent start the same command again as the *leader*.
 //!
-//! The controller then only follows the job's journal on the first host. The other agents stop their processes when they
-//! lose the first one, and that stops the job when it loses the controller, unless the job is detached.
+//! The leader is an ordinary launcher, except that it starts some processes through its [`Cluster`].
+//! Restarts, tuning and the experiment cache therefore need no second implementation. The first agent relays
+//! output, signals, script sockets and files over QUIC, so the hosts need neither the controller nor SSH
+//! access to each other.
+//!
+//! The controller then only follows the job's *journal* on the first host, so attaching to a detached job is
+//! the same as reconnecting after an outage. The other agents stop their processes when they lose the first
+//! one. The first agent stops the job when it loses the controller, unless the job is detached.
 
 pub(crate) mod agent;
 mod channel;

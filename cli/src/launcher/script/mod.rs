@@ -1,7 +1,19 @@
 //! Runs a user's script in each worker, and learns from it what the run trains.
 //!
-//! Only the script knows its model, so it starts before there is a plan. When it joins, it declares the model and
-//! its initial parameters over a Unix socket. Once the servers are up, it is told where to find them.
+//! Only the script knows its model, so it starts before there is a plan or a server. Each worker exchanges
+//! lines of JSON with the launcher, over the Unix socket that the variable `WINDLASS` names. The other end is
+//! `python/windlass/_runtime/_launcher.py`.
+//!
+//! 1. The launcher sends `Hello`, with the worker's rank and the settings that determine its strategy.
+//! 2. When the script calls `join`, it replies with a `ModelSpec`. The first worker adds its initial
+//!    parameters and its state.
+//! 3. The launcher builds the plan from that reply, saves the parameters and the state as a checkpoint, and
+//!    starts the servers from it.
+//! 4. The launcher sends an `Admission`, with the coordinator's address and an identity. From then on, the
+//!    script talks to the servers directly.
+//!
+//! The socket stays open for `requests`, such as warnings and restarts, and a watchdog terminates the script
+//! if it closes. If the script has an evaluation function, one more copy of it runs as the `evaluator`.
 
 mod evaluator;
 mod hello;

@@ -1,4 +1,18 @@
 //! Runs the server, the combiners and the sites of a study.
+//!
+//! `windlass serve` runs the server in its own process, for one *run* of the study. Runs share only the
+//! roster and the keys, and the cores know nothing of them. A `Gate` checks each peer against the roster and
+//! answers registry requests. It passes training connections to `windlass_ps::study`, which is an ordinary
+//! server 0 with elastic membership. The rules for rounds are in `ps/core/src/coordinator/federated/`.
+//!
+//! `windlass site` renews its certificate, supervises one worker for each run, and downloads the result. A
+//! combiner is a server plus an `Uplink`, which is an ordinary client of the server above. The uplink
+//! installs each global model on the local shards, and pushes the mean that they export.
+//!
+//! Before they train, the sites' scripts make the same sequence of *setup calls*: any means, `join`, and the
+//! start of training. A site's launcher passes these to the registry, which is reachable before `join`, and
+//! whose `SetupPool` saves the result of each call that a quorum has made. Under secure aggregation, the same
+//! requests carry the steps of a masked sum.
 
 mod best;
 pub(crate) mod combiner;
