@@ -12,6 +12,9 @@ const SOURCES: [&str; 9] =
 fn main() -> io::Result<()> {
     let mut files = Vec::new();
     SOURCES.iter().try_for_each(|name| collect(Path::new("..").join(name), &mut files))?;
+    // A development build omits Python, so that editing it does not compile this crate again.
+    let is_release = std::env::var("PROFILE").is_ok_and(|profile| profile == "release");
+    files.retain(|file| is_release || file.extension().is_none_or(|extension| extension != "py"));
     files.sort();
     let mut hash = Xxh3::new();
     for file in files {

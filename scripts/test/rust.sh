@@ -1,11 +1,6 @@
 # The builds of scripts/test.sh, and its parts `rust`, `hunt`, `mutations` and `s3`.
 # shellcheck shell=bash
 
-# Incremental compilation makes a first build slower.
-export CARGO_INCREMENTAL="${CARGO_INCREMENTAL:-0}"
-# Every build selects the same packages. Another selection would enable other features of the dependencies, and cargo
-# would rebuild most of them.
-workspace=(--workspace --exclude windlass-benches --locked)
 export RUSTC_WRAPPER="${RUSTC_WRAPPER-$PWD/scripts/test/rustc.sh}"
 
 # The programs under test, and the step that builds them.
@@ -18,14 +13,14 @@ if "$all"; then
 fi
 
 build() {
-    local targets=(--lib --bins --examples)
+    local targets=(--lib --bins)
     if "$all" && selected rust python newest clusters sweeps s3 pytorch upgrade; then
-        step "build: release" cargo build "${workspace[@]}" "${targets[@]}" --release --target-dir "$target/optimized" \
+        step "build: release" cargo build --locked "${targets[@]}" --release --target-dir "$target/optimized" \
             --features windlass/object-store,windlass/parquet
     fi
     if selected rust; then targets+=(--tests); fi
     if selected rust mutations || { ! "$all" && selected hunt python newest clusters; }; then
-        step "build: workspace" cargo build "${workspace[@]}" "${targets[@]}"
+        step "build: workspace" cargo build --locked "${targets[@]}"
     fi
 }
 
@@ -33,12 +28,12 @@ build() {
 run_rust_tests() {
     local log="$scratch/nextest.log" code=0
     if has cargo-nextest; then
-        cargo nextest run "${workspace[@]}" --color never --test-threads "$parallel_tests" -- "$@" 2>&1 | tee "$log" || code=$?
+        cargo nextest run --locked --color never --test-threads "$parallel_tests" -- "$@" 2>&1 | tee "$log" || code=$?
         sed -nE 's/^ *(PASS|FAIL|LEAK) \[ *([0-9.]+)s\] (\([^)]*\) )?/\2 /p' "$log" | record_test_times
     else
-        cargo test "${workspace[@]}" --tests --no-fail-fast -- --test-threads "$parallel_tests" --skip ci::timing:: "$@" || code=$?
+        cargo test --locked --tests --no-fail-fast -- --test-threads "$parallel_tests" --skip ci::timing:: "$@" || code=$?
         if [ "$1" = ci:: ]; then
-            cargo test "${workspace[@]}" --tests --no-fail-fast -- --test-threads 1 ci::timing:: || code=$?
+            cargo test --locked --tests --no-fail-fast -- --test-threads 1 ci::timing:: || code=$?
         fi
     fi
     return "$code"
@@ -84,7 +79,7 @@ hunt() {
 
 mutation_tests() {
     needs "mutations: all patches" "build: workspace" || return 0
-    run_step "mutations: all patches" nice -n 19 cargo test "${workspace[@]}" --test mutations -- --ignored --nocapture
+    run_step "mutations: all patches" nice -n 19 cargo test --locked --test mutations -- --ignored --nocapture
 }
 
 s3_tests() {

@@ -1,7 +1,7 @@
 //! Starts the real programs, waits for them with a deadline, and reads what they leave behind.
 //!
-//! The programs come from the directory in `WINDLASS_BIN`, or else from the same profile as the test. Build them
-//! first: `cargo build --bins --examples`.
+//! The programs come from the directory in `WINDLASS_BIN`, or else from the same profile as the test.
+//! `cargo test` builds them, unless `--package` or `--test` restricts it.
 
 pub mod by_hand;
 mod data;
@@ -49,7 +49,7 @@ pub fn program(name: &str) -> PathBuf {
         own.ancestors().nth(2).expect("a test lies in target/PROFILE/deps").to_owned()
     });
     let path = folder.join(name);
-    assert!(path.exists(), "{} is missing: run `cargo build --bins --examples` first", path.display());
+    assert!(path.exists(), "{} is missing: run `cargo build` first", path.display());
     path
 }
 

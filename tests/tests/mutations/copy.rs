@@ -138,6 +138,7 @@ impl WorkspaceCopy {
 /// The workspace's manifest with only the copied members.
 fn reduced_manifest(text: &str) -> String {
     let (before, rest) = text.split_once("members = [").expect("the workspace lists its members");
+    let (_, rest) = rest.split_once("default-members = [").expect("the default members follow");
     let (_, after) = rest.split_once(']').expect("the member list has a closing bracket");
     format!("{before}members = {COPIED_PATHS:?}{after}")
 }

@@ -127,7 +127,7 @@ fn worker_programs(name: &str) -> Vec<PathBuf> {
     let releases = releases_with("programs");
     let released =
         releases.iter().map(|release| format!("{name}-{}", release.file_name().unwrap().display()));
-    released.chain([format!("examples/{name}")]).map(|name| program(&name)).collect()
+    released.chain([format!("{name}-current")]).map(|name| program(&name)).collect()
 }
 
 /// Trains with a worker program of one's own, and gives the run to `judge`.
