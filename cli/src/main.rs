@@ -24,7 +24,8 @@ use windlass_process::{sanitize_for_terminal, with_hint_lines};
 
 fn main() -> ExitCode {
     let started = SystemTime::now();
-    let (command, given) = args::parse(std::env::args_os()).unwrap_or_else(|error| exit_with(&error));
+    let parsed = args::parse_with(config::command_line(), std::env::args_os());
+    let (command, given) = parsed.unwrap_or_else(|error| exit_with(&error));
     windlass_process::start_log("warn");
     evaluation::mnist::provide();
     windlass_process::raise_open_files_limit();

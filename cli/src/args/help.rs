@@ -2,11 +2,20 @@
 
 use clap::builder::StyledStr;
 use clap::error::{ContextKind, ContextValue};
-use clap::{Arg, Command};
+use clap::{Arg, ArgAction, Command};
 use windlass_common::exit;
 
-use super::hosts::HostFlags;
-use super::study::{SERVE_CHANGEABLE, SERVE_FIXED, is_listed};
+use super::is_listed;
+
+/// The commands, as the main help groups them.
+const GROUPS: [(&str, &str); 6] = [
+    ("Training", "train join flower plan identities"),
+    ("Comparing", "compare report bench reproduce"),
+    ("Managing runs", "dashboard top watch checkpoint drain"),
+    ("Using built-in models", "eval predict recommend"),
+    ("Federated studies", "describe serve invite sites revoke site"),
+    ("Shell", "completions"),
+];
 
 /// The flags that `-h` shows for a command with the training flags. `--help` shows all of them.
 const SHORT_HELP: [(&str, &str); 7] = [
@@ -95,7 +104,8 @@ const EXAMPLES: [(&str, &str); 22] = [
         "windlass plan --model cnn --servers 4 --out plan.toml
          windlass plan --table -- python train.py",
     ),
-    ("eval", "windlass eval runs/2nn-sync-1 --by-class"),("recommend", "windlass recommend runs/mf-20-sync-1 --user 42 --top 5"),
+    ("eval", "windlass eval runs/2nn-sync-1 --by-class"),
+    ("recommend", "windlass recommend runs/mf-20-sync-1 --user 42 --top 5"),
     (
         "identities",
         "windlass identities --out ids --servers 1 --workers 1
@@ -146,23 +156,62 @@ const TIPS: [(&[&str], &str); 5] = [
     (&["--output", "--output-dir", "--out-dir"], "use '--run-dir'"),
 ];
 
-/// Completes the help of a command and of all its subcommands.
-pub(super) fn customize(command: Command) -> Command {
-    let name = command.get_name().to_owned();
-    let entry =
-        |table: &[(&str, &'static str)]| table.iter().find(|(of, _)| *of == name).map(|(_, text)| *text);
-    let mut command = command.mut_subcommands(customize).mut_args(|flag| adapt(&name, flag));
-    if let Some(shown) = entry(&SHORT_HELP) {
-        command = command.mut_args(|flag| {
-            let is_hidden = flag.get_long().is_some_and(|long| !shown.split(' ').any(|shown| shown == long));
-            flag.hide_short_help(is_hidden)
-        });
+/// The entry of a table for a command.
+fn entry(table: &[(&str, &'static str)], command: &Command) -> Option<&'static str> {
+    table.iter().find(|(name, _)| *name == command.get_name()).map(|(_, text)| *text)
+}
+
+/// Completes the help of the whole command line.
+pub(super) fn complete(main: Command) -> Command {
+    let (heading, literal) = (main.get_styles().get_header(), main.get_styles().get_literal());
+    let mut groups = String::new();
+    for (title, names) in GROUPS {
+        groups += &format!("{heading}{title}:{heading:#}\n");
+        for name in names.split(' ') {
+            let about = main.find_subcommand(name).and_then(Command::get_about).expect("it is documented");
+            groups += &format!("  {literal}{name:<13}{literal:#}{about}\n");
+        }
+        groups += "\n";
     }
-    let Some(examples) = entry(&EXAMPLES) else { return command.after_long_help(exit::HELP) };
+    let options = format!("{heading}Options:{heading:#}");
+    let more = "Run `windlass help COMMAND` for the details of a command.";
+    // clap cannot group subcommands.
+    customize(main)
+        .help_template(format!(
+            "{{about}}\n\n{{usage-heading}} {{usage}}\n\n{groups}{options}\n{{options}}{{after-help}}"
+        ))
+        .after_help(format!("{more}\n\n{}", exit::HELP))
+        .after_long_help(None)
+}
+
+/// Completes the help of a command and of all its subcommands. `--help` summarizes each flag, and
+/// `windlass help COMMAND` adds the details.
+fn customize(command: Command) -> Command {
+    let name = command.get_name().to_owned();
+    let help = Arg::new("help").short('h').long("help").action(ArgAction::HelpShort).help_heading(None);
+    let help = match entry(&SHORT_HELP, &command) {
+        Some(_) => help.help("List the main flags (-h) or all (--help)"),
+        None => help.help("Print help"),
+    };
+    let command = command.mut_subcommands(customize).mut_args(|flag| adapt(&name, flag));
+    let command = command.disable_help_flag(true).arg(help);
+    let path = if name == "machine" { "bench machine" } else { &name };
+    let Some(examples) = entry(&EXAMPLES, &command) else { return command.after_long_help(exit::HELP) };
     let examples =
         examples.lines().fold("Examples:".to_owned(), |text, line| format!("{text}\n  {}", line.trim()));
-    let more = if entry(&SHORT_HELP).is_some() { "Use --help to see all options.\n\n" } else { "" };
-    command.after_help(format!("{more}{examples}")).after_long_help(format!("{}\n\n{examples}", exit::HELP))
+    command
+        .after_help(format!("Run `windlass help {path}` for details.\n\n{examples}"))
+        .after_long_help(format!("{}\n\n{examples}", exit::HELP))
+}
+
+/// Reduces the help of each command to the flags of [`SHORT_HELP`].
+pub(super) fn shorten(command: Command) -> Command {
+    let command = command.mut_subcommands(shorten);
+    let Some(shown) = entry(&SHORT_HELP, &command) else { return command };
+    command.mut_args(|flag| match flag.get_long() {
+        Some(long) if long != "help" && !is_listed(long, shown) => flag.hide(true),
+        _ => flag,
+    })
 }
 
 /// Gives a shared flag the default or the description that it has in this command.
@@ -174,8 +223,6 @@ fn adapt(command: &str, flag: Arg) -> Arg {
         ("join", "rejoin_timeout") => flag.default_value("5min"),
         ("join", "workers") => described(flag, "Number of ranks [default: from srun or mpirun]"),
         ("join", "servers") => described(flag, "Number of ranks that also host a server [default: one per node]"),
-        ("join" | "flower", id) if HostFlags::NAMES.contains(&&*id.replace('_', "-")) => flag.hide(true),
-        ("join", "resume" | "run_dir" | "name") => flag.hide(true),
         ("serve", "mode") => described(flag.default_value("fedavg"), "fedavg or fedbuff [default: fedavg]"),
         ("serve", "rounds") => described(flag, "Number of rounds, or of server steps in fedbuff; raise it to extend a study"),
         ("serve", "data") => described(flag, "CSV file with the columns and a few synthetic rows; it is not trained on"),
@@ -197,14 +244,9 @@ fn adapt(command: &str, flag: Arg) -> Arg {
              epochs [default: 30s]")
         }
         ("serve", "stall_timeout") => described(flag, "How long a site may delay the end of training [default: 10min]"),
-        ("serve", "command") => flag.hide(true),
-        ("serve", _) if flag.get_long().is_some_and(|long| !is_listed(long, SERVE_FIXED) && !is_listed(long, SERVE_CHANGEABLE)) => {
-            flag.hide(true)
-        }
-        ("flower", "mode") => flag.default_value("fedavg"),
+        ("flower", "mode") => described(flag.default_value("fedavg"), "fedavg, fedbuff or fedasync [default: fedavg]"),
         ("flower", "clients") => described(flag, "Number of clients (supernodes) [default: 10]"),
-        ("flower" | "machine", "nproc_per_worker" | "overlap") => flag.hide(true),
-        ("flower", "command") => flag.hide(true),
+        ("flower" | "serve" | "machine", "command") => flag.hide(true),
         ("compare", "lr") => described(flag, "Learning rate, or auto to tune it for each mode [default: 0.1 for sgd]")
             .long_help(
                 "Learning rate, or auto to tune it for each mode [default: 0.1 for sgd]\n\nIn federated modes, this \
@@ -225,7 +267,7 @@ fn adapt(command: &str, flag: Arg) -> Arg {
         ),
         ("compare", "schedule") => described(
             flag,
-            "Schedule of the servers' learning rate, such as cosine or step (see train --help) [default: constant]",
+            "Schedule of the servers' learning rate, such as cosine or step (see `windlass help train`) [default: constant]",
         ),
         ("compare", "warmup") => {
             described(flag, "Fraction of the run over which the servers' learning rate rises [default: 0]")
@@ -236,8 +278,6 @@ fn adapt(command: &str, flag: Arg) -> Arg {
              evaluate on this many instead of the test set",
         ),
         ("compare", "clients") => described(flag, "Number of clients [default: 100 with a federated mode]"),
-        ("compare", "mode" | "staleness" | "backup" | "buffer" | "variables" | "examples") => flag.hide(true),
-        ("flower" | "machine", "test_data" | "user_column" | "item_column" | "rating_column") => flag.hide(true),
         _ => flag,
     }
 }

@@ -135,7 +135,7 @@ pub(crate) enum Command {
 
 /// The definition of the whole command line.
 pub(crate) fn command() -> clap::Command {
-    help::customize(Cli::command())
+    help::complete(Cli::command())
 }
 
 /// Parses the command line, and reports which flags were typed.
@@ -145,7 +145,18 @@ pub(crate) fn command() -> clap::Command {
 pub(crate) fn parse<T: Into<OsString> + Clone>(
     arguments: impl IntoIterator<Item = T>,
 ) -> Result<(Command, Given), clap::Error> {
-    let mut command = command();
+    parse_with(command(), arguments)
+}
+
+/// [`parse`] for a definition that is derived from [`command`].
+pub(crate) fn parse_with<T: Into<OsString> + Clone>(
+    mut command: clap::Command,
+    arguments: impl IntoIterator<Item = T>,
+) -> Result<(Command, Given), clap::Error> {
+    let arguments = Vec::from_iter(arguments.into_iter().map(Into::<OsString>::into));
+    if arguments.iter().any(|word| word == "-h") {
+        command = help::shorten(command);
+    }
     let matches = command.try_get_matches_from_mut(arguments).map_err(help::with_tip)?;
     let cli = Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut command))?;
     Ok((cli.command, Given::new(&command, &matches)))

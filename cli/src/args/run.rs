@@ -62,7 +62,7 @@ pub(crate) struct TrainFlags {
     ///
     /// You can change the cluster size, the timeouts, the learning rate and its schedule, and --epochs or
     /// --rounds, which also extends a finished run. Other training flags must be omitted or match the run.
-    /// A run without checkpoints starts over.
+    /// A built-in model without checkpoints starts over, unless it began with --init-from.
     #[arg(long, value_name = "RUN", help_heading = "Run")]
     pub(crate) resume: Option<PathBuf>,
     /// Start from the parameters in a safetensors file or a finished run [default: random]

@@ -14,6 +14,15 @@ fn the_definition_is_consistent() {
 }
 
 #[test]
+fn the_main_help_lists_each_visible_command_once() {
+    let help = parse_line("windlass --help").unwrap_err();
+    for command in command().get_subcommands() {
+        let listed = help.matches(&format!("\n  {} ", command.get_name())).count();
+        assert_eq!(listed, usize::from(!command.is_hide_set()), "{}", command.get_name());
+    }
+}
+
+#[test]
 fn old_names_are_hidden_aliases_of_the_standard_ones() {
     let help = parse_line("windlass train --help").unwrap_err();
     for (old, new, value) in [
@@ -44,7 +53,7 @@ fn old_names_are_hidden_aliases_of_the_standard_ones() {
 fn short_help_fits_in_50_lines_and_ends_with_examples() {
     for name in ["train", "join", "compare", "flower", "plan", "bench machine"] {
         let line = format!("windlass {name} -h");
-        let help = command().term_width(80).try_get_matches_from(line.split(' ')).unwrap_err().to_string();
+        let help = parse_with(command().term_width(80), line.split(' ')).unwrap_err().to_string();
         assert!(help.lines().count() <= 50, "{help}");
         assert!(help.lines().last().unwrap().contains(&format!("windlass {name}")), "{help}");
     }

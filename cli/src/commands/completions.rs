@@ -2,7 +2,7 @@
 
 use clap_complete::Shell;
 
-use crate::args;
+use crate::config;
 use crate::error::Outcome;
 use crate::ui;
 
@@ -10,6 +10,6 @@ use crate::ui;
 pub(super) fn run(shell: Shell) -> Outcome<()> {
     // The generator panics on a closed pipe, so it writes to memory.
     let mut script = Vec::new();
-    clap_complete::generate(shell, &mut args::command(), "windlass", &mut script);
+    clap_complete::generate(shell, &mut config::command_line(), "windlass", &mut script);
     ui::print(&String::from_utf8_lossy(&script))
 }

@@ -42,15 +42,6 @@ pub(super) async fn run(
     }
 }
 
-/// Rejects the flags for a command that has them only because it shares those of `train`.
-pub(super) fn reject(flags: &HostFlags, command: &str) -> Outcome<()> {
-    match flags.are_given() {
-        true => Err(Failure::usage(format!("`{command}` does not take `--hosts` or `--hostfile`"))
-            .with_hint("they apply to `train` and `compare`")),
-        false => Ok(()),
-    }
-}
-
 /// The flags that name the hosts, each with a leading space.
 fn arguments(given: &Given) -> String {
     let words = HostFlags::NAMES.into_iter().filter(|flag| given.has(flag)).flat_map(|flag| {

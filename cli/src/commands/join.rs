@@ -7,9 +7,9 @@ use std::time::SystemTime;
 use windlass_common::exit::Exit;
 use windlass_transport::CongestionControl;
 
-use super::{hosted, train};
+use super::train;
 use crate::args::{Given, JoinFlags};
-use crate::config::RunConfig;
+use crate::config::{RunConfig, check_command};
 use crate::error::{Failure, OrExit, Outcome};
 use crate::evaluation::dataset::is_built_in;
 use crate::launcher::rendezvous::{Node, Rank, Rendezvous, notices, registration, shared};
@@ -21,11 +21,7 @@ use crate::ui::{print, shell};
 
 /// Runs `windlass join`.
 pub(super) async fn run(flags: &JoinFlags, given: Given, started: SystemTime) -> Outcome<()> {
-    if let Some(flag) = ["resume", "run-dir", "name"].into_iter().find(|flag| given.has(flag)) {
-        return Err(Failure::usage(format!("`join` does not take `--{flag}`"))
-            .with_hint("RUN names the run, and repeating the command resumes it"));
-    }
-    hosted::reject(&flags.train.remote, "join")?;
+    check_command("join", &given)?;
     if let Some(address) =
         flags.advertise.as_ref().filter(|host| host.contains(':') && host.parse::<Ipv6Addr>().is_err())
     {

@@ -42,7 +42,6 @@ pub(crate) fn run(command: Command, given: Given, started: SystemTime) -> Outcom
             on_runtime(hosted::run(&flags.remote, &given, (None, &flags.source.training.command), train))
         }
         Command::Flower(flags) => {
-            hosted::reject(&flags.train.remote, "flower")?;
             on_runtime(train::run(RunConfig::for_flower(&flags, &given)?, &flags.train, None, started))
         }
         Command::Join(flags) => on_runtime(join::run(&flags, given, started)),

@@ -6,10 +6,12 @@ use windlass_report::format::compact_number;
 
 use super::budget::{Budget, EvaluateEvery, examples_in_epochs, examples_per_update};
 use super::data::Planned;
-use super::rules::{RULES, Rule, Scope};
+use super::rules::{Scope, rule_of};
 use super::run_config::{RunConfig, Workload, workload};
-use super::{family, placeholders};
-use crate::args::{self, CompareFlags, Given, LearningRate, ModeName, ModeSetting, ModeSpec, TrainingFlags};
+use super::{check_command, family, placeholders};
+use crate::args::{
+    self, CompareFlags, Given, LearningRate, ModeName, ModeSetting, ModeSpec, TrainingFlags, is_listed,
+};
 use crate::error::{Failure, Outcome};
 use crate::evaluation::family::Family;
 use crate::ui::format::with_commas;
@@ -25,8 +27,6 @@ pub(crate) const SCRIPT_LR: f64 = 0.01;
 const PLACEHOLDER_HINT: &str = "put {lr} in the script's arguments, as in `-- python train.py --lr {lr}`";
 /// The value of `--vary` that omits the flag.
 const DEFAULT: &str = "default";
-/// Flags that a comparison takes as the parameter of a mode, with an example.
-const PARAMETERS: [(&str, &str); 3] = [("staleness", "ssp:4"), ("backup", "sync:1"), ("buffer", "fedbuff:4")];
 /// Flags that must have the same value in all modes.
 const SHARED: &str = "model data label-column drop-column scale missing decimal classes validation clients partition \
                       categories client-holdout feature-noise epochs rounds evaluate-every seed mode variable \
@@ -37,10 +37,6 @@ const BASELINE_OPTIMIZER: &str = "optimizer weight-decay schedule warmup row-pen
 /// The settings that the baseline of a script does not share with the modes.
 pub(crate) const OF_SEVERAL_WORKERS: &str = "workers partition slow-workers slow-factor slow-pattern link-rate \
                                              server-link-rate link-latency push-codec pull-codec";
-
-fn is_in(list: &str, flag: &str) -> bool {
-    list.split_whitespace().any(|listed| listed == flag)
-}
 
 /// The conditions that all modes of a comparison have in common. A sweep has one for each value.
 #[derive(Clone, Debug)]
@@ -62,6 +58,7 @@ impl Conditions {
     /// # Errors
     /// Names the first flag that is invalid or would have no effect.
     pub(crate) fn new(flags: &CompareFlags, given: &Given, varied: Option<(&str, &str)>) -> Outcome<Self> {
+        check_command("compare", given)?;
         let workload = workload(&flags.training, None)?;
         let mut modes = flags.modes.clone();
         if workload.script().is_some() && !given.has("modes") {
@@ -77,11 +74,11 @@ impl Conditions {
             return Err(Failure::usage("diloco requires a script")
                 .with_hint("add `-- python train.py`, or compare fedavg, which also takes local steps"));
         }
-        check_modes(&modes, given, &flags.set)?;
+        check_modes(&modes, &flags.set)?;
         for (row, _) in &flags.mode_lrs {
             find_row(&modes, row, "mode-lrs")?;
         }
-        let mut shared = given.filter(|flag| flag == "server-lr" || rule(flag).is_some());
+        let mut shared = given.filter(|flag| flag == "server-lr" || rule_of(flag).is_some());
         if let Some((flag, value)) = varied {
             check_varied(flag, given)?;
             if value != DEFAULT {
@@ -150,7 +147,8 @@ impl Conditions {
             Some(LearningRate::Value(lr)) => lr,
             _ if self.has_lr_placeholder() => SCRIPT_LR,
             _ => {
-                let mut defaults = self.flags_of(mode).filter(|flag| !is_in("lr local-lr server-lr", flag));
+                let mut defaults =
+                    self.flags_of(mode).filter(|flag| !is_listed(flag, "lr local-lr server-lr"));
                 Self::select(mode, &mut defaults);
                 self.config_of(defaults, None)?.base_lr()?
             }
@@ -174,7 +172,7 @@ impl Conditions {
         Self::select(mode, &mut flags);
         let script_lr = lr.filter(|_| self.has_lr_placeholder());
         match lr {
-            Some(_) if script_lr.is_some() => flags = flags.filter(|flag| !is_in("lr local-lr", flag)),
+            Some(_) if script_lr.is_some() => flags = flags.filter(|flag| !is_listed(flag, "lr local-lr")),
             Some(lr) if mode.name.is_federated() => {
                 flags.remove("lr");
                 flags.set("local-lr", lr);
@@ -191,7 +189,9 @@ impl Conditions {
     pub(crate) fn pooled(&self, clients: u32) -> Self {
         let is_federated = self.modes.iter().all(|mode| mode.name.is_federated());
         let takes = |flag: &str| {
-            is_in(SHARED, flag) || is_in(BASELINE, flag) || !is_federated && is_in(BASELINE_OPTIMIZER, flag)
+            is_listed(flag, SHARED)
+                || is_listed(flag, BASELINE)
+                || !is_federated && is_listed(flag, BASELINE_OPTIMIZER)
         };
         let mut shared = self.shared.filter(|flag| takes(flag) || flag == "lr");
         if let (true, Some(lr)) = (is_federated, self.shared.value("local-lr")) {
@@ -208,7 +208,7 @@ impl Conditions {
     /// The conditions of one worker that runs a script on all the data. Its steps are emulated like those of the modes,
     /// but it is no straggler, and needs no network.
     pub(crate) fn single_worker(&self) -> Self {
-        let mut shared = self.shared.filter(|flag| !is_in(OF_SEVERAL_WORKERS, flag));
+        let mut shared = self.shared.filter(|flag| !is_listed(flag, OF_SEVERAL_WORKERS));
         shared.set("workers", 1);
         Self { shared, own: Vec::new(), ..self.clone() }
     }
@@ -370,7 +370,7 @@ impl Conditions {
                     && self.modes.iter().all(|other| other.name != ModeName::Diloco)
             }
             "dp-epsilon" | "dp-noise" | "dp-delta" if self.is_nonprivate_reference(mode) => false,
-            _ => rule(flag).is_some_and(|rule| rule.check(self.scope(mode), value).is_ok()),
+            _ => rule_of(flag).is_some_and(|rule| rule.check(self.scope(mode), value).is_ok()),
         }
     }
 
@@ -387,7 +387,7 @@ impl Conditions {
         }
         self.modes
             .iter()
-            .try_for_each(|&mode| rule(flag).map_or(Ok(()), |rule| rule.check_workload(self.scope(mode))))
+            .try_for_each(|&mode| rule_of(flag).map_or(Ok(()), |rule| rule.check_workload(self.scope(mode))))
     }
 
     fn check_effects(&self) -> Outcome<()> {
@@ -427,7 +427,7 @@ impl Conditions {
         let has_own = |mode: ModeSpec| {
             let has_own_lr = flags.mode_lrs.iter().any(|(row, _)| mode.is_called(row));
             self.applies(mode, flag, Some(value))
-                && (!self.inherits(mode, flag) || has_own_lr && is_in("lr local-lr", flag))
+                && (!self.inherits(mode, flag) || has_own_lr && is_listed(flag, "lr local-lr"))
         };
         match self.modes.iter().find(|&&mode| value != DEFAULT && has_own(mode)) {
             Some(mode) => {
@@ -543,15 +543,11 @@ impl RunConfig {
         // The metric does not affect training, so it can be corrected afterward.
         let (command, draft) =
             (command.collect::<Vec<_>>(), Plan { metric: None, ..self.draft("any")? }.to_text());
-        let flags = self.given.filter(|flag| !is_in("seed metric", flag));
+        let flags = self.given.filter(|flag| !is_listed(flag, "seed metric"));
         Ok(
             json!({ "command": command, "flags": flags, "draft": draft, "client_updates": self.client_updates }),
         )
     }
-}
-
-fn rule(flag: &str) -> Option<&'static Rule> {
-    RULES.iter().find(|rule| rule.flag == flag)
 }
 
 fn parse(flags: &Given) -> Outcome<TrainingFlags> {
@@ -569,15 +565,7 @@ fn parameter_flag(mode: ModeName) -> Option<&'static str> {
     }
 }
 
-fn check_modes(modes: &[ModeSpec], given: &Given, own: &[ModeSetting]) -> Outcome<()> {
-    if given.has("mode") {
-        return Err(Failure::usage("`--mode` selects the mode of a single run")
-            .with_hint("list the modes with `--modes`"));
-    }
-    if let Some((flag, example)) = PARAMETERS.into_iter().find(|(flag, _)| given.has(flag)) {
-        return Err(Failure::usage(format!("`compare` does not take `--{flag}`"))
-            .with_hint(format!("add the value to its mode, as in `--modes {example}`")));
-    }
+fn check_modes(modes: &[ModeSpec], own: &[ModeSetting]) -> Outcome<()> {
     for (index, mode) in modes.iter().enumerate() {
         if modes[..index].iter().any(|earlier| earlier.is_called(&mode.to_string())) {
             return Err(Failure::usage(format!("`--modes` lists {mode} twice")).with_hint(format!(
@@ -588,7 +576,7 @@ fn check_modes(modes: &[ModeSpec], given: &Given, own: &[ModeSetting]) -> Outcom
     }
     for (index, ModeSetting { row, flag, .. }) in own.iter().enumerate() {
         let mode = find_row(modes, row, "set")?;
-        if is_in(SHARED, flag) {
+        if is_listed(flag, SHARED) {
             return Err(Failure::usage(format!("`--set` cannot change `--{flag}`, which all modes share")));
         }
         if own[..index].iter().any(|earlier| mode.is_called(&earlier.row) && earlier.flag == *flag) {

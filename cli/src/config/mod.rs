@@ -3,6 +3,7 @@
 mod aggregator;
 pub(crate) mod budget;
 mod columns;
+mod commands;
 mod comparison;
 mod data;
 mod declaration;
@@ -33,6 +34,7 @@ mod task;
 
 pub(crate) use aggregator::rule_argument;
 pub(crate) use budget::warn_if_never_evaluated;
+pub(crate) use commands::{check_command, command_line};
 pub(crate) use comparison::{Conditions, OF_SEVERAL_WORKERS, SCRIPT_LR};
 pub(crate) use data::Planned;
 pub(crate) use family::lower_lr_flag;

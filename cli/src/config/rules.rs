@@ -196,6 +196,11 @@ const fn rule(
     Rule { flag, workloads, modes, on_resume, neutral: None, supports_ratings: true, supports_hashed: true }
 }
 
+/// The rule of a flag, which has no leading dashes.
+pub(super) fn rule_of(flag: &str) -> Option<&'static Rule> {
+    RULES.iter().find(|rule| rule.flag == flag)
+}
+
 /// The properties of a run that decide which flags apply to it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Scope {

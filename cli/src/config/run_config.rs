@@ -11,7 +11,7 @@ use windlass_worker::data::is_table;
 
 use super::budget::Budget;
 use super::model_spec::ModelSpec;
-use super::placeholders;
+use super::{check_command, placeholders};
 use crate::args::{
     FlowerFlags, Given, LearningRate, LogFlag, MembershipFlag, ModeName, SourceFlags, TrainingFlags,
 };
@@ -141,10 +141,7 @@ impl RunConfig {
             return Err(Failure::usage("`windlass flower` takes no command after `--`")
                 .with_hint("run a script with `windlass train -- COMMAND`"));
         }
-        if given.has("nproc-per-worker") {
-            return Err(Failure::usage("`--nproc-per-worker` cannot be used with `windlass flower`")
-                .with_hint("a Flower client is one process, so raise `--workers` instead"));
-        }
+        check_command("flower", given)?;
         let clients = source.training.federated.clients.unwrap_or(FLOWER_CLIENTS).to_string();
         let mut command = vec![python(), "-m".into(), "windlass.flower".into(), flags.app.clone().into()];
         command.extend(["--clients", &clients, "--run-config", &flags.run_config].map(OsString::from));

@@ -8,9 +8,9 @@ use windlass_common::plan::{
 use windlass_common::schedule::ScheduleShape;
 
 use super::model_spec::ModelSpec;
-use super::privacy;
 use super::run_config::{RunConfig, Workload};
 use super::settings::default_shards_per_server;
+use super::{check_command, privacy};
 use crate::args::{Given, ModeName, SERVE_CHANGEABLE, SERVE_FIXED, SERVE_ROOT_ONLY, ServeFlags, is_listed};
 use crate::error::{Failure, OrExit, Outcome};
 use crate::ui::remark;
@@ -22,6 +22,7 @@ pub(crate) fn check_flags(flags: &ServeFlags, given: &Given) -> Outcome<()> {
             "run `windlass describe --out FILE -- COMMAND`, and pass that file to `--init-from`",
         ));
     }
+    check_command("serve", given)?;
     for flag in given.flags() {
         let is_of_root = is_listed(flag, SERVE_FIXED) || is_listed(flag, SERVE_ROOT_ONLY);
         if is_of_root && flags.upstream.is_some() {
@@ -31,14 +32,6 @@ pub(crate) fn check_flags(flags: &ServeFlags, given: &Given) -> Outcome<()> {
         if ["via", "all-runs"].contains(&flag) && flags.upstream.is_none() {
             return Err(Failure::usage(format!("`--{flag}` requires `--upstream`"))
                 .with_hint("each site passes it to `windlass site`"));
-        }
-        if flag == "missing" {
-            return Err(Failure::usage("`--missing` cannot be used with `windlass serve`")
-                .with_hint("each site passes it to `windlass site`"));
-        }
-        if !is_of_root && !is_listed(flag, SERVE_CHANGEABLE) {
-            return Err(Failure::usage(format!("`--{flag}` cannot be used with `windlass serve`"))
-                .with_hint("`windlass serve --help` lists the flags that apply to a study"));
         }
     }
     let required: &[&str] = match (&flags.upstream, &flags.source.plan) {

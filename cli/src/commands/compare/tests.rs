@@ -258,7 +258,7 @@ fn the_cases_cover_every_flag() {
     // tests/python/test_file_layouts.py covers `--test-data`.
     assert_eq!(
         BTreeSet::from_iter(flags),
-        cases.map(|case| case.0).chain(of_hosts).chain(["test-data"]).collect()
+        cases.map(|case| case.0).chain(of_hosts).chain(["test-data", "help"]).collect()
     );
 }
 
