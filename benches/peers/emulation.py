@@ -1,6 +1,6 @@
 """Compares each mode's throughput on emulated links with that on shaped links. Requires root.
 
-    cargo build --release --bin long-link && python benches/peers/emulation.py
+    cargo build --release --workspace --bin long-link && python benches/peers/emulation.py
 
 Three workers and one server each have a network namespace. The emulated run has them all on loopback.
 """

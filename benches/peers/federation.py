@@ -1,6 +1,6 @@
 """Deploys federated studies on network namespaces, in which no node can see another's directory.
 
-    cargo build --release --bin long-link
+    cargo build --release --workspace --bin long-link
     python benches/peers/federation.py [CASE]...
 
 Requires Linux, root, iproute2, tinyproxy, Keras and JAX.

@@ -1,6 +1,6 @@
 """Compares Windlass with DDP over gloo at real model sizes and on slow, long and lossy links.
 
-    cargo build --release --bin long-link
+    cargo build --release --workspace --bin long-link
     python benches/peers/sizes.py [CASE]... [--repeats N]
 
 The systems take turns, and each figure is the median of the repeats.
