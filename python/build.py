@@ -1,27 +1,36 @@
-"""Hatch build hook that adds the Rust extension module and the three programs to the wheel.
+"""Hatch build hook that adds the Rust extension module, the three programs and their license notices to the wheel.
 
 By default the hook runs `cargo build`. Two environment variables change that:
 
 - `WINDLASS_BUILD_GLIBC=2.28` links against that glibc version with cargo-zigbuild (see scripts/wheel.sh).
-- `WINDLASS_BUILD_PREBUILT=DIRECTORY` packages the files in that directory and does not run cargo.
+- `WINDLASS_BUILD_PREBUILT=DIRECTORY` packages the files in that directory and compiles nothing.
 """
 
 import json
 import os
 import platform
+import re
 import shutil
 import subprocess
 import sys
 import sysconfig
+import tempfile
 from pathlib import Path
 from typing import Any
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 PROGRAMS = ("windlass", "windlass-ps", "windlass-worker")
+PACKAGES = ("windlass", "windlass-python")
+FEATURES = "--features=windlass/object-store,windlass/parquet"
 MODULE = "lib_windlass.dylib" if sys.platform == "darwin" else "lib_windlass.so"
 # Rust's default for Apple silicon. It applies unless MACOSX_DEPLOYMENT_TARGET is set.
 MACOS_VERSION = "11.0"
+NOTICE_FILE = re.compile(r"(un)?licen[cs]e|copying|copyright|notice", re.IGNORECASE)
+NOTICES_INTRODUCTION = """\
+The programs and the extension module of Windlass contain code from the crates below, and from the Rust standard
+library (MIT OR Apache-2.0, copyright The Rust Project Contributors).
+"""
 
 
 class RustBuildHook(BuildHookInterface[Any]):
@@ -57,29 +66,69 @@ class RustBuildHook(BuildHookInterface[Any]):
             shutil.copy(directory / MODULE, copy)
         else:
             build_data["force_include"][str(directory / MODULE)] = module
+            # The file must outlive this call, and is deleted with the hook.
+            self.scratch = tempfile.TemporaryDirectory()
+            notices = Path(self.scratch.name, "THIRD-PARTY-NOTICES.txt")
+            notices.write_text(license_notices(linked_crates(self.root)), encoding="utf-8")
+            build_data["extra_metadata"][str(notices)] = notices.name
 
 
-def cargo_build(root: str, glibc: str | None) -> Path:
-    """Builds the module and the programs, and returns the directory that contains them."""
+def cargo(root: str, *arguments: str) -> bytes:
+    """Runs a command of cargo for the wheel's features, and returns its output."""
     if shutil.which("cargo") is None:
         raise SystemExit(
             "error: building Windlass from source requires Rust\nhint: install it from https://rustup.rs"
         )
-    command = ["cargo", "build"]
-    if glibc:
-        command = ["cargo", "zigbuild", f"--target={platform.machine()}-unknown-linux-gnu.{glibc}"]
-    command += ["--release", "--locked", "--package=windlass", "--package=windlass-python"]
-    command += [
-        "--features=windlass/object-store,windlass/parquet",
-        "--message-format=json-render-diagnostics",
-    ]
+    command = ["cargo", *arguments, "--locked", FEATURES]
     environment = {"MACOSX_DEPLOYMENT_TARGET": MACOS_VERSION} if sys.platform == "darwin" else {}
-    built = subprocess.run(command, cwd=root, env=environment | dict(os.environ), stdout=subprocess.PIPE)
-    if built.returncode:
-        raise SystemExit(f"error: `{' '.join(command)}` exited with code {built.returncode}")
+    done = subprocess.run(command, cwd=root, env=environment | dict(os.environ), stdout=subprocess.PIPE)
+    if done.returncode:
+        raise SystemExit(f"error: `{' '.join(command)}` exited with code {done.returncode}")
+    return done.stdout
+
+
+def cargo_build(root: str, glibc: str | None) -> Path:
+    """Builds the module and the programs, and returns the directory that contains them."""
+    build = ["zigbuild", f"--target={platform.machine()}-unknown-linux-gnu.{glibc}"] if glibc else ["build"]
+    packages = [f"--package={name}" for name in PACKAGES]
+    output = cargo(root, *build, "--release", *packages, "--message-format=json-render-diagnostics")
     # Cargo reports where it wrote each program, which depends on the user's target directory and triple.
-    messages = (json.loads(line) for line in built.stdout.splitlines() if line.startswith(b"{"))
+    messages = (json.loads(line) for line in output.splitlines() if line.startswith(b"{"))
     return next(Path(message["executable"]).parent for message in messages if message.get("executable"))
+
+
+def linked_crates(root: str) -> list[dict[str, Any]]:
+    """Returns cargo's metadata for each third-party crate that the module or the programs depend on."""
+    metadata = json.loads(cargo(root, "metadata", "--format-version=1", "--filter-platform=host-tuple"))
+    dependencies = {node["id"]: node["deps"] for node in metadata["resolve"]["nodes"]}
+    pending = [crate["id"] for crate in metadata["packages"] if crate["name"] in PACKAGES]
+    linked = set(pending)
+    while pending:
+        for dependency in dependencies[pending.pop()]:
+            # The other kinds are for tests and build scripts.
+            is_normal = any(use["kind"] is None for use in dependency["dep_kinds"])
+            if is_normal and dependency["pkg"] not in linked:
+                linked.add(dependency["pkg"])
+                pending.append(dependency["pkg"])
+    return [crate for crate in metadata["packages"] if crate["id"] in linked and crate["source"]]
+
+
+def license_notices(crates: list[dict[str, Any]]) -> str:
+    """Lists the crates, and then each distinct license or notice in their sources, including bundled C libraries."""
+    lines: list[str] = [NOTICES_INTRODUCTION]
+    files_by_text: dict[str, list[str]] = {}
+    for crate in crates:
+        name = f"{crate['name']} {crate['version']}"
+        origin = [crate["license"], crate["repository"], *crate["authors"]]
+        lines.append(f"{name}: {', '.join(filter(None, origin))}")
+        directory = Path(crate["manifest_path"]).parent
+        for file in sorted(directory.rglob("*")):
+            if NOTICE_FILE.match(file.name) and file.suffix != ".rs" and file.is_file():
+                text = file.read_text(encoding="utf-8", errors="replace").strip()
+                files_by_text.setdefault(text, []).append(f"{name}: {file.relative_to(directory)}")
+    for text, files in files_by_text.items():
+        lines += ["", "=" * 80, *files, "", text]
+    return "\n".join(lines) + "\n"
 
 
 def platform_tag() -> str:

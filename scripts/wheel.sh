@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds the wheel and the source distribution of windlass-ps into dist/.
+# Builds an optimized, stripped wheel and the source distribution of windlass-ps into dist/.
 #
 # Usage: scripts/wheel.sh
 #
@@ -17,6 +17,10 @@ tools="$(cd "${CARGO_TARGET_DIR:-target}" && pwd)/wheel-tools"
 export PATH="$tools/bin:$PATH"
 # Files that were built earlier may lack object stores or optimization.
 unset WINDLASS_BUILD_PREBUILT
+# The release profile saves compile time on some crates. A wheel is built once, so it optimizes them all. Cargo adds
+# these flags to those in .cargo/config.toml, unless RUSTFLAGS replaces both.
+export CARGO_BUILD_RUSTFLAGS="-C opt-level=3 -C strip=symbols"
+unset RUSTFLAGS
 
 if [ "$(uname -s)" = Linux ]; then
     untagged="$(mktemp -d "${TMPDIR:-/tmp}/windlass-wheel.XXXXXX")"

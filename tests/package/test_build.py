@@ -4,6 +4,7 @@ import json
 import os
 import platform
 import runpy
+import shlex
 import subprocess
 import sys
 import tarfile
@@ -34,11 +35,12 @@ def artifacts(tmp_path):
 
 @pytest.fixture
 def cargo(tmp_path, artifacts):
-    """A stand-in for cargo that records its arguments and reports the placeholders as built."""
+    """A stand-in for cargo's build, which records its arguments and reports the placeholders as built."""
     path = tmp_path / "bin/cargo"
     path.parent.mkdir()
     message = json.dumps({"reason": "compiler-artifact", "executable": str(artifacts / "windlass")})
-    path.write_text(f'#!/bin/sh\necho "$@" >"$0.arguments"\necho \'{message}\'\n')
+    real = f'[ "$1" != metadata ] || PATH={shlex.quote(os.environ["PATH"])} exec cargo "$@"'
+    path.write_text(f'#!/bin/sh\n{real}\necho "$@" >"$0.arguments"\necho \'{message}\'\n')
     path.chmod(0o755)
     return path
 

@@ -3,6 +3,7 @@
 import email
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -43,6 +44,23 @@ def test_the_metadata_is_complete(wheel):
     assert "MIT OR Apache-2.0" in metadata["License-Expression"]
     for name in "LICENSE-MIT", "LICENSE-APACHE", "data/mnist/README.md":
         assert (directory / "licenses" / name).is_file()
+
+
+def test_the_description_has_no_relative_links(wheel):
+    metadata = zipfile.Path(wheel, f"windlass_ps-{VERSION}.dist-info/METADATA").read_text(encoding="utf-8")
+    assert not re.findall(r'(?:\]\(|src=")(?!https://)', metadata)
+
+
+def test_every_linked_crate_has_a_license_notice(wheel):
+    name = f"windlass_ps-{VERSION}.dist-info/extra_metadata/THIRD-PARTY-NOTICES.txt"
+    notices = zipfile.Path(wheel, name).read_text(encoding="utf-8")
+    tree = "cargo tree --locked -p windlass -p windlass-python -F windlass/object-store,windlass/parquet -e normal"
+    linked = re.findall(r"([\w-]+) v(\S+)", subprocess.check_output(tree.split(), cwd=ROOT, text=True))
+    crates = {f"{name} {version}" for name, version in linked if not name.startswith("windlass")}
+    assert len(crates) > 100
+    assert [crate for crate in crates if f"\n{crate}: " not in notices] == []
+    # These are the notices of a crate, and of the C library that another one bundles.
+    assert "Copyright (c) 2018 The quinn Developers" in notices and "zstd/LICENSE" in notices
 
 
 def test_one_wheel_serves_every_supported_python(wheel):
