@@ -45,12 +45,6 @@ def test_commands_use_visible_flags(page, flags):
 
 @pytest.mark.parametrize("page", [page for page in PAGES if "examples" not in page.parts], ids=manual.name)
 def test_flags_in_prose_are_visible(page, flags):
-    former_names = page.read_text().partition("### Renamed flags")[2]
-    used = {
-        flag
-        for span in code_spans(page)
-        if span.startswith("--")
-        and not re.search(rf"^\|[^|]*`{re.escape(span)}`", former_names, re.MULTILINE)
-        for flag in re.findall(r"--[\w-]+", span)
-    }
+    spans = [span for span in code_spans(page) if span.startswith("--")]
+    used = {flag for span in spans for flag in re.findall(r"--[\w-]+", span)}
     assert used <= set().union(FLAGS_OF_OTHER_TOOLS, *flags.values())
