@@ -3,8 +3,9 @@ name: CI
 on:
   push:
     branches: [main]
-    tags: ["v*"]
   pull_request:
+  # release.yml runs this workflow for a tag.
+  workflow_call:
 
 permissions:
   contents: read
@@ -20,13 +21,28 @@ jobs:
       tier: --ci
       parts: '["lint", "rust", "hunt", "python", "newest", "clusters"]'
 
+  mutations:
+    if: github.event_name == 'pull_request'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          # The first parent of a pull request's merge commit is its base.
+          fetch-depth: 2
+      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - name: Test the mutations of the files that have changed
+        run: |
+          names="$(.ci/changed-mutations HEAD^)"
+          [ -z "$names" ] || WINDLASS_MUTATIONS="$names" scripts/test.sh --all mutations
+
   wheel:
     strategy:
       fail-fast: false
       matrix:
         os: [ubuntu-24.04, ubuntu-24.04-arm, macos-15]
     runs-on: ${{ matrix.os }}
-    timeout-minutes: 60
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
@@ -39,32 +55,17 @@ jobs:
         run: |
           python -m venv installed
           installed/bin/pip install "$GITHUB_WORKSPACE"/dist/*.whl
-          installed/bin/python -c "import windlass"
-          installed/bin/windlass train --model softmax --epochs 1
+          installed/bin/pip install torch
+          source installed/bin/activate
+          windlass train --model softmax --epochs 1
+          windlass compare --modes sync,async,fedavg --workers 2 -- python "$GITHUB_WORKSPACE/examples/pytorch/train.py"
       - name: Save checkpoints to a local S3 server
         run: WINDLASS_BIN="$RUNNER_TEMP/installed/bin" scripts/test-s3.sh
-      - uses: actions/upload-artifact@v5
+      - uses: actions/upload-artifact@v7
         with:
           name: dist-${{ matrix.os }}
           path: dist/
           if-no-files-found: error
-
-  release:
-    if: github.ref_type == 'tag'
-    needs: [test, wheel]
-    runs-on: ubuntu-24.04
-    timeout-minutes: 10
-    permissions:
-      contents: write
-    steps:
-      - uses: actions/download-artifact@v5
-        with:
-          pattern: dist-*
-      - name: Attach the wheels to a draft release
-        env:
-          GH_TOKEN: ${{ github.token }}
-          GH_REPO: ${{ github.repository }}
-        run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --generate-notes dist-*/*.whl dist-ubuntu-24.04/*.tar.gz
 
   docker:
     runs-on: ubuntu-24.04
