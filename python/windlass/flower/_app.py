@@ -19,17 +19,8 @@ from flwr.serverapp.strategy import Result, Strategy
 
 from .._clients._loop import ClientCalls
 from .._errors import refused, warn
+from ._records import Encoded, client_of, decode, encode
 from ._sampling import reject_endless_waits
-
-
-def node_of(client: int) -> int:
-    """Returns the node id of a client. Node 0 is the ServerApp."""
-    return client + 1
-
-
-def client_of(node: int) -> int:
-    """Returns the client with this node id."""
-    return node - 1
 
 
 @dataclasses.dataclass(frozen=True)
@@ -86,17 +77,15 @@ class App:
         Strategy.start = start  # type: ignore[method-assign]
         server_app(grid, Context(1, 0, {}, RecordDict(), dict(self._run_config)))
 
-    def call_client(
-        self, message: Message, state: RecordDict, number: int
-    ) -> tuple[Message, RecordDict | None]:
+    def call_client(self, message: Message, state: Encoded, number: int) -> tuple[Message, Encoded]:
         """Passes a message to the ClientApp. `number` differs for each message to the same client.
 
         Returns:
-            The reply and the client's new state. If the ClientApp raises, an error reply and None.
+            The reply and the client's new state. If the ClientApp raises, an error reply and `state`.
         """
         node = message.metadata.dst_node_id
         node_config: dict[str, Any] = {"partition-id": client_of(node), "num-partitions": self.clients}
-        context = Context(1, node, node_config, state, dict(self._run_config))
+        context = Context(1, node, node_config, decode(state), dict(self._run_config))
         try:
             with self.generators_lock, self.calls.client(node, number):
                 reply = self._client_app(message, context)
@@ -106,10 +95,10 @@ class App:
             traceback.print_exc()
             failure = Error(ErrorCode.CLIENT_APP_RAISED_EXCEPTION, f"{type(error).__name__}: {error}")
             _report_failure(message, failure)
-            return Message(failure, reply_to=message), None
+            return Message(failure, reply_to=message), state
         if reply.has_error():
             _report_failure(message, reply.error)
-        return reply, context.state
+        return reply, encode(context.state)
 
     def _load(self, component: str) -> Any:
         module, _, attributes = self._references[component].partition(":")

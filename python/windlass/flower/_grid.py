@@ -15,7 +15,7 @@ from flwr.serverapp import Grid
 from .._errors import refused, warn
 from .._windlass import Refused
 from . import _records
-from ._app import App, client_of, node_of
+from ._app import App
 from ._journal import wait_for
 
 
@@ -38,17 +38,17 @@ class NodeList(Grid):
 
     def get_node_ids(self) -> list[int]:
         """Returns the node ids of all clients."""
-        return [node_of(client) for client in range(self._clients)]
+        return [_records.node_of(client) for client in range(self._clients)]
 
     def recipient(self, message: Message) -> int:
         """Returns the client that a message is addressed to."""
         node = message.metadata.dst_node_id
-        if not 0 <= client_of(node) < self._clients:
+        if not 0 <= (client := _records.client_of(node)) < self._clients:
             raise refused(
                 f"a message is addressed to node {node}, which does not exist",
                 hint="choose recipients from grid.get_node_ids()",
             )
-        return client_of(node)
+        return client
 
     def create_message(
         self,
@@ -114,10 +114,8 @@ class LocalGrid(NodeList):
         _records.set_id(copy, message.metadata.message_id)
         with self._delivering:
             self._calls[client] += 1
-            before = _records.decode(self._states.get(client, {}))
-            reply, state = self._app.call_client(copy, before, self._calls[client])
-            if state is not None:
-                self._states[client] = _records.encode(state)
+            before = self._states.get(client, {})
+            reply, self._states[client] = self._app.call_client(copy, before, self._calls[client])
         self.outcomes.add(reply)
         return reply
 

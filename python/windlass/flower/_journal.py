@@ -158,16 +158,16 @@ class Journal(TreeFiles):
 
     def rewind_state(self, client: int, round_: int, phase: Phase) -> Any:
         """Returns a client's state before this message, and undoes what an earlier attempt has done since."""
-        position = _position(round_, phase)
+        position = position_of(round_, phase)
         for saved in self._states.versions(client):
-            if saved >= position and saved == _position(saved // 2, "evaluate"):
+            if saved >= position and saved == position_of(saved // 2, "evaluate"):
                 # Without its reply, the evaluation is repeated when the run reaches that round again.
                 self._remove([f"rounds/{saved // 2}/evaluate/{client}"])
         self._states.rewind(client, position)
         return self._states.read(client, before=position)
 
     def write_state(self, client: int, round_: int, phase: Phase, state: dict[str, Any]) -> None:
-        self._states.write(client, _position(round_, phase), _tree.dumps(state))
+        self._states.write(client, position_of(round_, phase), _tree.dumps(state))
 
     def prune(self, checkpoint_round: int) -> None:
         """Deletes what is only needed to repeat the rounds before the oldest checkpoint."""
@@ -178,9 +178,9 @@ class Journal(TreeFiles):
             if round_ < checkpoint_round:
                 shutil.rmtree(self.directory / f"rounds/{round_}", ignore_errors=True)
         for client in self._states.clients():
-            self._states.prune(client, _position(checkpoint_round, "evaluate"))
+            self._states.prune(client, position_of(checkpoint_round, "evaluate"))
 
 
-def _position(round_: int, phase: Phase) -> int:
+def position_of(round_: int, phase: Phase) -> int:
     """Orders the messages that one client receives."""
     return 2 * round_ + (phase == "evaluate")

@@ -12,7 +12,7 @@ from .._clients._loop import Diverged, Update
 from .._errors import refused
 from .._state._layout import Flat, FlatLayout
 from .._windlass import Refused
-from ._app import client_of
+from ._records import client_of
 
 # The largest weight of a push, which is also the limit up to which float32 holds every integer.
 _INTEGER_MAX = 1 << 24

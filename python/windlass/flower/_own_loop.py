@@ -35,9 +35,9 @@ def serve(app: App, connection: Launcher) -> None:
 
     while isinstance(request := wait_for(poll), Request):
         before = mailbox.rewind_state(request)
-        reply, state = app.call_client(_message_of(request), _records.decode(before), request.number)
-        if state is not None and (state or before):
-            mailbox.write_state(request, _records.encode(state))
+        reply, after = app.call_client(_message_of(request), before, request.number)
+        if before or after:
+            mailbox.write_state(request, after)
         mailbox.reply(connection.rank, request, _records.encode_reply(reply, keeps_arrays=True))
     app.calls.finish()
     run.leave()

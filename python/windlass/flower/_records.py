@@ -5,9 +5,17 @@ from typing import Any
 from flwr.app import Array, ArrayRecord, ConfigRecord, Error, Message, MetricRecord, RecordDict
 from flwr.common.constant import ErrorCode
 
-from ._app import node_of
-
 Encoded = dict[str, Any]
+
+
+def node_of(client: int) -> int:
+    """Returns the node id of a client. Node 0 is the ServerApp."""
+    return client + 1
+
+
+def client_of(node: int) -> int:
+    """Returns the client with this node id."""
+    return node - 1
 
 
 def encode(records: RecordDict, model: ArrayRecord | None = None) -> Encoded:

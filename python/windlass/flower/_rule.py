@@ -11,7 +11,8 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord, Re
 
 from .._errors import refused, warn
 from .._state._update import NamedArrays, Update
-from ._app import node_of, set_task_identity
+from ._app import set_task_identity
+from ._records import node_of
 
 
 class StrategyRule:

@@ -17,7 +17,7 @@ from .._state._layout import Flat
 from .._windlass import RunEnded
 from . import _own_loop, _records
 from ._app import App
-from ._journal import Journal, Phase, wait_for
+from ._journal import Journal, Phase, position_of, wait_for
 from ._locks import Lock, Locks
 from ._model import Model
 from ._plan import PLAN_FILE, Plan
@@ -210,10 +210,8 @@ class Worker(ClientLoop):
         """Passes a message to a client whose lock this worker holds, and saves the client's state."""
         before = self._journal.rewind_state(client, round_, phase)
         message = _records.decode_instruction(instruction, client, arrays)
-        reply, state = self._app.call_client(
-            message, _records.decode(before), 2 * round_ + (phase != "train")
-        )
-        if state is not None and _tree.dumps(after := _records.encode(state)) != _tree.dumps(before):
+        reply, after = self._app.call_client(message, before, position_of(round_, phase))
+        if _tree.dumps(after) != _tree.dumps(before):
             self._journal.write_state(client, round_, phase, after)
         return reply
 
