@@ -110,6 +110,5 @@ class _Training(ClientLoop):
         self._round, self._instructions = round_, addressed
 
     def _fetch_result(self) -> int | None:
-        if failure := self._grid.outcomes.failure():
-            raise failure
+        self._grid.outcomes.check()
         return super()._fetch_result()

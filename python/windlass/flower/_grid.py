@@ -13,7 +13,6 @@ from flwr.app import Message, RecordDict
 from flwr.serverapp import Grid
 
 from .._errors import refused, warn
-from .._windlass import Refused
 from . import _records
 from ._app import App
 from ._journal import wait_for
@@ -144,15 +143,15 @@ class Outcomes:
         else:
             self._successes.add(category)
 
-    def failure(self) -> Refused | None:
-        """Returns an error if every reply to a train message was one, or every reply of any kind."""
+    def check(self) -> None:
+        """Raises `Refused` if every reply to a train message was an error, or every reply of any kind."""
         if "train" in self._first_errors and "train" not in self._successes:
             reason = self._first_errors["train"]
         elif self._first_errors and not self._successes:
             reason = next(iter(self._first_errors.values()))
         else:
-            return None
-        return refused(
+            return
+        raise refused(
             f"every client failed in every round, the first with {reason}",
             hint="fix the ClientApp; the workers' output has the tracebacks",
         )

@@ -84,13 +84,24 @@ class Model:
             return None
         owner = f"client {client_of(reply.metadata.src_node_id)} in round {round_}"
         arrays = list(reply.content.array_records.values())
-        metrics = list(reply.content.metric_records.values())
+        metrics = [dict(record) for record in reply.content.metric_records.values()]
         if len(arrays) != 1 or len(metrics) != 1:
             raise refused(
                 f"the reply of {owner} has {len(arrays)} ArrayRecords and {len(metrics)} MetricRecords",
                 hint="FedAvg requires exactly one of each",
             )
-        return self._update(arrays[0], dict(metrics[0]), values, weight_key, owner)
+        weight = metrics[0].get(weight_key)
+        if not isinstance(weight, (int, float)) or not 0 <= weight <= _INTEGER_MAX or weight % 1:
+            raise refused(
+                f"the metric `{weight_key}` of {owner} is {'missing' if weight is None else weight}",
+                hint=f"it weights the client's update, and must be a whole number from 0 to {_INTEGER_MAX}",
+            )
+        delta = self.pack(arrays[0], owner)
+        if weight == 0:
+            return None
+        np.subtract(values, delta, out=delta)
+        loss = metrics[0].get("loss", metrics[0].get("train_loss"))
+        return Update(delta, int(weight), loss if isinstance(loss, (int, float)) else math.nan)
 
     def nominal_update_of(self, reply: Message, values: Flat, weight_key: str, round_: int) -> Update:
         """Returns the push that announces a reply to a custom `aggregate_train`, which accepts any form."""
@@ -100,24 +111,6 @@ class Model:
             if update := self.update_of(reply, values, weight_key, round_):
                 return update
         return Update(np.zeros_like(values), 1, math.nan)
-
-    def _update(
-        self, arrays: ArrayRecord, metrics: dict[str, Any], values: Flat, weight_key: str, owner: str
-    ) -> Update | None:
-        weight = metrics.get(weight_key)
-        if not isinstance(weight, (int, float)) or not 0 <= weight <= _INTEGER_MAX or weight % 1:
-            raise refused(
-                f"the metric `{weight_key}` of {owner} is {'missing' if weight is None else weight}",
-                hint=f"it weights the client's update, and must be a whole number from 0 to {_INTEGER_MAX}",
-            )
-        delta = self.pack(arrays, owner)
-        np.subtract(values, delta, out=delta)
-        loss = metrics.get("loss", metrics.get("train_loss"))
-        return (
-            Update(delta, int(weight), loss if isinstance(loss, (int, float)) else math.nan)
-            if weight
-            else None
-        )
 
 
 def check_finite_arrays(record: ArrayRecord, owner: str) -> None:

@@ -138,8 +138,7 @@ class WorkerGrid(LocalGrid):
     def _finish(self) -> None:
         while self._pending:
             wait_for(lambda: self.pull_messages(list(self._pending)) or None)
-        if failure := self.outcomes.failure():
-            raise failure
+        self.outcomes.check()
         # The model file marks a run as complete. This one has no tensors, and replaces the placeholder.
         _model_file.write(self._connection.directory / STATE_DICT_FILE, {})
         self._mailbox.close()

@@ -240,8 +240,7 @@ class _Rounds:
 
     def _end_training(self, round_: int) -> None:
         """Has the workers evaluate the final model. They leave the run once this round is recorded."""
-        if failure := self._outcomes.failure():
-            raise failure
+        self._outcomes.check()
         if self._journal.last_round() is None:
             self._journal.write_last_round(round_)
 

@@ -16,11 +16,9 @@ def run(app: App) -> None:
 
     def start(*args: Any, **kwargs: Any) -> Result:
         result = start_in_flower(app.clients, *args, **kwargs)
-        if failure := grid.outcomes.failure():
-            raise failure
+        grid.outcomes.check()
         check_finite_arrays(result.arrays, "the final model")
         return result
 
     app.run_server(grid, start)
-    if failure := grid.outcomes.failure():
-        raise failure
+    grid.outcomes.check()
