@@ -29,7 +29,9 @@ class _Range:
             yield from self._iterate(self._state)
             return
         with contextlib.closing(self._iterate(island.joint_state(self._state))) as numbers:
-            yield from iter(lambda: island.together("continuing its loop", lambda: next(numbers, None)), None)
+            yield from iter(
+                lambda: island.run_on_leader("continuing its loop", lambda: next(numbers, None)), None
+            )
 
     def _iterate(self, state: list[Any]) -> Generator[int, None, None]:
         strategy = session.current

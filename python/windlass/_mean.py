@@ -10,7 +10,7 @@ from ._errors import refused, warn
 from ._runtime import _island, _names
 from ._runtime._launcher import Launcher, is_alone, launcher, processes_per_worker
 from ._session import session
-from ._strategies.board import weighted, weighted_mean
+from ._strategies.store import weighted, weighted_mean
 
 
 def mean(value: Any, weight: float | None = None) -> Any:

@@ -397,9 +397,9 @@ def test_edits_between_the_backward_passes_of_a_step_are_allowed(workspace):
 def test_a_slow_worker_gets_the_result_of_a_training_before_the_next_one_replaces_it(workspace):
     delay = """
 import time, windlass
-from windlass._strategies.board import Board
+from windlass._strategies.store import CoordinatorStore
 # A worker calls this just before it fetches the result.
-Board.wait_while = lambda *_: time.sleep(2 * windlass.rank())
+CoordinatorStore.wait_while = lambda *_: time.sleep(2 * windlass.rank())
 """
     trial = Trial(workspace, workspace.write(f"SHARE, CLAMPS, LOCKSTEP = 'auto', False, False{delay}{EDITS}"))
     trial.run("--workers 2 --mode async")

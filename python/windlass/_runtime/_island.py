@@ -1,8 +1,8 @@
 """Connects the processes of an *island*, which is a worker that consists of several.
 
 Only process 0, the leader, joins the run. At each event of the script, such as a batch or a step, all
-processes call `together`. The leader then handles the event as any worker would, and the followers run the
-methods that it asks for until it is done. The messages use Unix sockets, so they never wait for a GPU.
+processes call `run_on_leader`. The leader then handles the event as any worker would, and the followers run
+the methods that it asks for until it is done. The messages use Unix sockets, so they never wait for a GPU.
 """
 
 import contextlib
@@ -61,12 +61,12 @@ class Island:
         """Makes this object the one of its class whose methods the leader calls."""
         self._exposed[type(owner).__name__] = owner
 
-    def together(self, activity: str, work: Callable[[], T]) -> T:
+    def run_on_leader(self, activity: str, work: Callable[[], T]) -> T:
         """Runs `work` on the leader, and gives all processes its result or its exception."""
         return self.combine(activity, None, lambda _: work())
 
     def combine(self, activity: str, own: Any, work: Callable[[list[Any]], T]) -> T:
-        """Like `together`, but `work` gets a value from each process."""
+        """Like `run_on_leader`, but `work` gets a value from each process."""
         if not self.is_leader:
             _send(self._peers[0], (activity, own))
             result: T = self._follow()
@@ -121,7 +121,7 @@ class Island:
                 _receive(self._peers[0])
 
     def _encode(self, method: Any, args: Sequence[Any]) -> tuple[str, str, Sequence[Any]]:
-        assert self._depth, "the followers listen only within `together`"
+        assert self._depth, "the followers listen only within `run_on_leader`"
         return type(method.__self__).__name__, method.__name__, args
 
     def _broadcast(self, kind: str, value: Any) -> None:

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 from .._runtime._connection import Connection
 from .._state._replica import Identity, Replica
-from .board import Board
+from .store import CoordinatorStore
 
 
 class Milestones:
@@ -40,7 +40,7 @@ class Milestones:
         may_wait = self._connection.share != "average" and (link.mode != "fedavg" or link.is_lockstep)
         if link.is_compared and may_wait and not link.restarts:
             # Otherwise this worker would train before the clock starts.
-            Board(self._connection).wait_for_all("ready for the first step")
+            CoordinatorStore(self._connection).wait_for_all("ready for the first step")
 
     def finished(self, steps: int, has_overlapped: bool) -> None:
         """Call this once the replica has the final parameters."""

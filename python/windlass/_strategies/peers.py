@@ -11,7 +11,7 @@ from .._errors import refused
 from .._runtime._connection import Connection
 from .._state import _tree
 from .._state._replica import Replica, in_parts
-from .board import weighted, weighted_mean
+from .store import weighted, weighted_mean
 
 # The requests that come with the result of a collective.
 EVALUATE, CHECKPOINT, STOP = 1, 2, 4

@@ -21,8 +21,8 @@ from .._state._progress import Place, Position, Target
 from .._state._replica import Kind, Loss, Named, Replica
 from .background import BackgroundPush
 from .base import Strategy, shows_own_checkpoint
-from .board import Board
 from .local_state import LocalState
+from .store import CoordinatorStore
 
 _WEIGHT_MAX, _EXAMPLES_PER_PUSH_MAX = 1 << 24, (1 << 32) - 1
 # For a tensor up to this size, a copy is cheaper than a checksum.
@@ -40,7 +40,7 @@ class Pushing(Strategy):
         self.step, self._has_no_more_steps = 0, False
         # The result of the last pull, and the replica's parameters that the next push is relative to.
         self.values = self.base = connection.values
-        self._point, self._board = connection.restart_point, Board(connection)
+        self._point, self._store = connection.restart_point, CoordinatorStore(connection)
         # The parameters that have not been trained so far.
         self._frozen = {name for name, kind in replica.kinds().items() if kind is Kind.FROZEN}
         self._constants = Constants(self.variables, replica, {}, self.launcher.directory)
@@ -101,11 +101,11 @@ class Pushing(Strategy):
             )
         key = f"start of training {training}"
         if training > 0:
-            self._board.announce(key, b"ready")
+            self._store.announce(key, b"ready")
         if training > self.connection.resumed_training:
             if self.launcher.rank == 0:
                 # A slower worker may not have fetched the previous result yet.
-                self._board.wait_for_all(key)
+                self._store.wait_for_all(key)
                 self._assign(_tree.serialize({"tensors": self.variables.remainder(self.replica)}))
             self.client.begin_training(training)
         # A pull is exact unless it is compressed, but it may leave frozen parameters alone. After the
@@ -536,7 +536,7 @@ class Pushing(Strategy):
         if self.connection.is_skipping or self.connection.has_left:
             return value
         # After the training, all workers are at the same point.
-        return self._board.mean(
+        return self._store.mean(
             value, weight, key, (self.progress.training, (1 << 62) if self.is_finished else self.step)
         )
 
@@ -569,7 +569,7 @@ class Pushing(Strategy):
     def _is_first_survivor(self, key: str) -> bool:
         """Whether this worker is the first of those that train on without rank 0."""
         rank = self.launcher.rank
-        return rank > 0 and not self.is_over and self._board.first_present(key) == rank
+        return rank > 0 and not self.is_over and self._store.first_present(key) == rank
 
     def _finish(self) -> None:
         training, key = self.progress.training, f"result of training {self.progress.training}"
@@ -577,7 +577,7 @@ class Pushing(Strategy):
         has_result = self.launcher.rank == 0 and (self.has_loaded_weights or bool(edits))
         self._push_remainder()
         if has_result:
-            self._board.announce(key, b"loading")
+            self._store.announce(key, b"loading")
         # Afterward, rank 0 may be gone because it has finished, so this is checked before as well.
         stands_in = self._is_first_survivor(key)
         self.client.finish_training(training)
@@ -587,9 +587,9 @@ class Pushing(Strategy):
             if edits:
                 self._load_result(edits)
             self._assign()
-            self._board.announce(key, b"loaded")
+            self._store.announce(key, b"loaded")
         else:
-            self._board.wait_while(key, b"loading")
+            self._store.wait_while(key, b"loading")
         self.replica.tables.discard_loaded()
         self._load_exact(with_values=True, with_state=False)
         self.check_finite()

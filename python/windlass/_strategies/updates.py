@@ -71,7 +71,7 @@ class Updates(Pushing):
             self._load_inherited()
         if self.launcher.is_lockstep:
             self._first_step = self.step
-            self._board.announce(f"pulled for training {self.progress.training}", b"yes")
+            self._store.announce(f"pulled for training {self.progress.training}", b"yes")
 
     def _load_inherited(self) -> None:
         if self._inherited:
@@ -122,7 +122,7 @@ class Updates(Pushing):
             self.check_finite()
             if self.step == self._first_step:
                 # A worker that is slow to start would otherwise begin this step with the loaded weights.
-                self._board.wait_for_all(f"pulled for training {self.progress.training}", _START_SECONDS)
+                self._store.wait_for_all(f"pulled for training {self.progress.training}", _START_SECONDS)
             self._publish(self.variables.some_pieces(loaded))
 
     def _on_assignment(self) -> None:

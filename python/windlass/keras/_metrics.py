@@ -6,7 +6,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from .._strategies import Strategy, Updates
-from .._strategies.board import Board
+from .._strategies.store import CoordinatorStore
 from ._replica import to_numpy
 
 
@@ -17,7 +17,7 @@ def mean(strategy: Strategy, value: Any, weight: float, key: str) -> NDArray[np.
     has_epoch_rounds = launcher.is_federated and not launcher.takes_local_steps
     if isinstance(strategy, Updates) and not (has_epoch_rounds or launcher.is_site):
         # A worker with a longer epoch may be waiting for this one's next push.
-        return Board(strategy.connection, may_wait=False).mean(array, weight, key, (0, 0))
+        return CoordinatorStore(strategy.connection, may_wait=False).mean(array, weight, key, (0, 0))
     return strategy.mean(array, weight, key)
 
 

@@ -21,7 +21,7 @@ from ..._runtime._fingerprint import Fingerprint
 from ..._runtime._launcher import rank, world_size
 from ..._state._files import write_atomically
 from ..._strategies import Average, Strategy
-from ..._strategies.board import Board
+from ..._strategies.store import CoordinatorStore
 from ..._windlass import RolledBack, RunEnded
 from .. import _compat
 from ._stream_random import StreamRandom
@@ -244,7 +244,7 @@ class Stream:
     def _compare_without_collectives(
         self, own: Fingerprint, strategy: Strategy, epoch: int, test: _Test
     ) -> bool | None:
-        link, board = strategy.launcher, Board(strategy.connection)
+        link, store = strategy.launcher, CoordinatorStore(strategy.connection)
         self._first_checksum = zlib.crc32(json.dumps(own).encode())
         if saved := list(link.directory.glob(f"worker-*.stream-{self._number}.json")):
             results = [json.loads(file.read_text()) for file in saved]
@@ -260,7 +260,7 @@ class Stream:
             f"first batch of stream {self._number} in epoch {epoch}",
             own,
         )
-        texts = board.exchange(key, json.dumps(own).encode(), _WAIT_SECONDS if waits else 0)
+        texts = store.exchange(key, json.dumps(own).encode(), _WAIT_SECONDS if waits else 0)
         posted = [json.loads(text) for text in texts]
         return None if len(posted) < 2 else self._save(strategy, test(posted))
 
@@ -287,7 +287,7 @@ def _hold_the_same_draws(batches: list[Fingerprint]) -> bool:
 def _post(strategy: Strategy, key: str, value: Any) -> list[Any]:
     """Returns what the workers have posted under this key so far, without waiting for them."""
     try:
-        texts = Board(strategy.connection).exchange(key, json.dumps(value).encode(), 0)
+        texts = CoordinatorStore(strategy.connection).exchange(key, json.dumps(value).encode(), 0)
     except RolledBack:
         strategy.launcher.restart()
     except RunEnded:

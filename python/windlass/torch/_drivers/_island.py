@@ -37,7 +37,7 @@ def begin(request: Request) -> tuple[IslandTraining, IslandLoader | None]:
     is_first = _island.current is None
     island = _island.current = _island.current or _connect(request)
     link: Any = launcher() if island.is_leader else None
-    is_released_format = island.together("joining the run", lambda: link.is_released_format)
+    is_released_format = island.run_on_leader("joining the run", lambda: link.is_released_format)
     # Under `-- torchrun`, names keep DDP's prefix, and the leader evaluates alone, as in earlier releases.
     is_launched = processes_per_worker() is not None or _group.is_implied and not is_inside_torchrun()
     models = list(map(_without_ddp, request.models)) if is_launched else request.models
@@ -60,7 +60,7 @@ def begin(request: Request) -> tuple[IslandTraining, IslandLoader | None]:
         training.leading = start(request, link, replica, loader)
         return training.leading.averages, link.is_private
 
-    training.averages, is_private = island.together("joining the run", lead)
+    training.averages, is_private = island.run_on_leader("joining the run", lead)
     if loader is not None:
         loader.count_fillers(training)
     if not island.is_leader:

@@ -135,7 +135,7 @@ class IslandLoader(PartitionedLoader):
                 self._parts = parts
                 island.expose(parts)
                 island.expose(self)
-                if (step := island.together("loading a batch", lead)) is None:
+                if (step := island.run_on_leader("loading a batch", lead)) is None:
                     return
                 scales, completed[:] = step
                 training.on_batch(key, scales[island.index])

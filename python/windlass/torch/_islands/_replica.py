@@ -19,7 +19,7 @@ from . import _group
 
 
 class IslandReplica(TorchReplica):
-    """Every process has one. The leader's is used within `Island.together`, and directs the others.
+    """Every process has one. The leader's is used within `Island.run_on_leader`, and directs the others.
 
     As under DDP, the leader's buffers are the ones that count.
     """

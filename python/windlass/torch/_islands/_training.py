@@ -114,7 +114,7 @@ class IslandTraining(TrainingEvents):
             return self.leading.strategy.is_over
 
         if not self._is_finished:
-            self.is_over = self.island.together("ending an epoch", lead)
+            self.is_over = self.island.run_on_leader("ending an epoch", lead)
 
     def on_load(self, names: list[str]) -> None:
         if self.island.is_leader:
@@ -132,7 +132,7 @@ class IslandTraining(TrainingEvents):
             self._wrappers.update(w for w in _registry.scan(DistributedDataParallel) if hasattr(w, "reducer"))
             if self.island.is_leader:
                 record_whole_loaders()
-            self.island.together("calling backward()", lambda: self.leading.strategy.prepare())
+            self.island.run_on_leader("calling backward()", lambda: self.leading.strategy.prepare())
         parameters = self.replica.parameters() if self.averages else {}
         before = {name: _gradient_state(parameter) for name, parameter in parameters.items()}
         with _scaled(roots, self._scale):
@@ -148,7 +148,7 @@ class IslandTraining(TrainingEvents):
         }
         reduced = self._reduced_names() if changed and not self.is_accumulating else []
         if changed.intersection(reduced):
-            self.island.together("averaging gradients", lambda: self._average(reduced, reported))
+            self.island.run_on_leader("averaging gradients", lambda: self._average(reduced, reported))
         self._are_gradients_averaged = bool(reduced) and reduced == self.replica.names_of(Kind.PARAMETER)
 
     def _reduced_names(self) -> list[str]:
@@ -204,7 +204,7 @@ class IslandTraining(TrainingEvents):
             if closure is None:
                 self._complete_gradients()
 
-        self.island.together("calling optimizer.step()", lead)
+        self.island.run_on_leader("calling optimizer.step()", lead)
         return None if closure is None else lambda: self._run_closure(closure, optimizer)
 
     def _complete_gradients(self) -> None:
@@ -220,7 +220,7 @@ class IslandTraining(TrainingEvents):
 
     def _run_closure(self, closure: Closure, optimizer: Optimizer) -> Any:
         loss = closure()
-        self.island.together("ending a closure", self._complete_gradients)
+        self.island.run_on_leader("ending a closure", self._complete_gradients)
         if not isinstance(optimizer, torch.optim.LBFGS):
             return loss
 
@@ -243,7 +243,7 @@ class IslandTraining(TrainingEvents):
         self._steps, self._are_gradients_averaged = self._steps + 1, False
         if not self.island.is_leader:
             self.replica.state.count_step(optimizer)
-        self.is_over = self.island.together("completing a step", lead)
+        self.is_over = self.island.run_on_leader("completing a step", lead)
 
     @contextlib.contextmanager
     def _without_prefetched(self) -> Iterator[None]:
@@ -262,7 +262,7 @@ class IslandTraining(TrainingEvents):
             (self.leading.strategy.finish_after_script if has_script_ended else self.leading.finish)()
             return _random.has_secrets(), _random.draw_seeds()
 
-        has_secrets, seeds = self.island.together("finishing its training", lead)
+        has_secrets, seeds = self.island.run_on_leader("finishing its training", lead)
         self._is_finished = True
         self.replica.copy_from_leader()
         if not has_secrets:

@@ -18,8 +18,8 @@ _POLL_SECONDS = 0.005
 _WAIT_SECONDS = 30
 
 
-class Board:
-    """Each worker's latest values by key."""
+class CoordinatorStore:
+    """The coordinator's key-value store, which holds each worker's latest value for a key."""
 
     def __init__(self, connection: Connection, may_wait: bool = True) -> None:
         self._client, self._waits = connection.client, may_wait and connection.launcher.is_lockstep
