@@ -33,7 +33,7 @@ _RESULT_HINT = "return a dict with the names and shapes of `model`, or None to a
 
 
 class _Request(NamedTuple):
-    """One round."""
+    """The server's request to aggregate one round."""
 
     model: NamedArrays
     updates: list[Update]

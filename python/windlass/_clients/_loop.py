@@ -59,7 +59,7 @@ def _aborting_on_error(run: Client) -> Iterator[None]:
 
 
 class ClientCalls:
-    """Surrounds the calls of a function that trains or evaluates one client."""
+    """The seeding and the checks around each call of a function that trains or evaluates one client."""
 
     def __init__(self, *functions: Any) -> None:
         # These follow the script's seed if it has set one, and otherwise that of the run.

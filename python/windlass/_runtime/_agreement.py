@@ -72,7 +72,7 @@ def describe_dataset(dataset: Any) -> _fingerprint.Fingerprint:
 
 
 class BatchRecorder:
-    """Records a few consecutive batches, which should differ from those of the other workers."""
+    """A recorder of a few consecutive batches, which should differ from those of the other workers."""
 
     def __init__(self, key: str) -> None:
         self._key, self.remaining = key, _BATCHES

@@ -15,7 +15,10 @@ def after_import(name: str, callback: Callable[[ModuleType], None]) -> None:
 
 
 class _Finder:
-    """Stays active until the module runs, because libraries also look for a module without importing it."""
+    """An import hook for one module.
+
+    It stays active until the module runs, because libraries also look for a module without importing it.
+    """
 
     def __init__(self, name: str, callback: Callable[[ModuleType], None]) -> None:
         self._name, self._callback, self._is_done = name, callback, False

@@ -34,7 +34,7 @@ current: "Island | None" = None
 
 
 class Island:
-    """Arguments and results can be whatever `_tree` serializes."""
+    """One process's connection to the rest of its island. It sends whatever `_tree` can serialize."""
 
     def __init__(self, index: int, size: int, directory: Path, broadcast: Callable[[int], int]) -> None:
         """Connects through a socket in this private directory. `broadcast` returns the leader's number."""

@@ -41,7 +41,7 @@ _SETUP_POLL_MS = 2000
 
 
 class _SnapshotLost(BaseException):
-    """Abandons an evaluation. A script's `except Exception` must not catch it."""
+    """The exception that abandons an evaluation. A script's `except Exception` must not catch it."""
 
 
 class Launcher(Hello):

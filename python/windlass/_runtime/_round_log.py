@@ -13,7 +13,7 @@ EVENTS_FILE = "events.jsonl"
 
 
 class RoundLog:
-    """Follows the event log. The coordinator writes a round's result there before it opens the next."""
+    """A reader of the event log, where the coordinator writes a round's result before it opens the next."""
 
     def __init__(self, run_directory: Path) -> None:
         self._path = run_directory / EVENTS_FILE

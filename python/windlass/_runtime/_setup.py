@@ -12,7 +12,7 @@ from ._hello import Hello
 
 
 class Setup:
-    """Pools means through the launcher: before `join`, and at a site also until training begins."""
+    """The phase in which the launcher pools means: before `join`, and at a site until training begins."""
 
     def __init__(self, hello: Hello, request: Callable[[Any], Any]) -> None:
         self._hello, self._request = hello, request

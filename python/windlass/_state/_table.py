@@ -51,7 +51,7 @@ def default_optimizer(name: str) -> dict[str, Any]:
 
 
 class Table:
-    """Rows that a script loads during a run stay in this process until the servers have them."""
+    """An embedding table. Rows that a script loads in a run stay here until the servers have them."""
 
     def __init__(self, settings: dict[str, Any], tensors: Tensors) -> None:
         """Takes the keys of `[[model.tables]]` in plan.toml. `configure` sets the name and the optimizer."""

@@ -31,7 +31,7 @@ _ACTIVITY = "averaging gradients"
 
 
 class Average(Strategy):
-    """All replicas take the same steps. The leader publishes its own when the servers need a copy."""
+    """A strategy whose replicas take the same steps. The leader publishes its own for the servers."""
 
     averages = True
     load_restart_point = staticmethod(checkpoint.load)

@@ -16,7 +16,7 @@ from .pushing import Pushing
 
 
 class Gradients(Pushing):
-    """The adapter calls `push` in place of the script's optimizer."""
+    """The strategy in which the adapter calls `push` in place of the script's optimizer."""
 
     # Whether the script has passed overlap=True.
     has_asked_for_overlap = False

@@ -23,7 +23,7 @@ _MODEL_HINT = "use the same model and the same local= as the sites that trained"
 
 
 class LateValidation(Strategy):
-    """Validates the launcher's files where a site would validate its first global model, and exits."""
+    """A strategy that validates the launcher's files in place of the first global model, and exits."""
 
     def __init__(self, link: Launcher, replica: Replica) -> None:
         variables = Variables(replica, "updates", is_released_format=False)

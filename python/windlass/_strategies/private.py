@@ -10,7 +10,7 @@ from .updates import Updates
 
 
 class _FixedTensors(Updates):
-    """Checks that the script does not rely on changing buffers or frozen parameters, which get no updates."""
+    """A strategy that checks that buffers and frozen parameters stay fixed, since they get no updates."""
 
     def start(self) -> None:
         super().start()
@@ -32,11 +32,11 @@ class _FixedTensors(Updates):
 
 
 class PrivateSite(_FixedTensors, Site):
-    """A site has no other way to change the model anyway."""
+    """A site under `--dp-clip`. It needs no further limits, since only its updates change the model."""
 
 
 class PrivateWorker(_FixedTensors):
-    """Never publishes weights, and saves only those tensors in the final model that all workers share."""
+    """A worker under `--dp-clip`. It publishes no weights, and its final model has only shared tensors."""
 
     def start(self) -> None:
         super().start()

@@ -32,7 +32,7 @@ _VARIANCES = ("running_var", "moving_variance", "['var']")
 
 
 class Pushing(Strategy):
-    """A worker restarts on its own, and continues after its last push."""
+    """A strategy whose worker pushes to the servers, restarts on its own, and resumes after its last push."""
 
     def __init__(self, connection: Connection, replica: Replica, training: int) -> None:
         super().__init__(connection, replica, training)

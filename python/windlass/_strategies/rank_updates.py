@@ -8,7 +8,7 @@ from .updates import Updates
 
 
 class RankUpdates(Updates):
-    """Saves nothing for restarts, and leaves the script's random numbers alone."""
+    """A variant of `Updates` that saves nothing for restarts, and leaves the random numbers alone."""
 
     def __init__(self, connection: Connection, replica: Replica, barrier: Callable[..., bool]) -> None:
         super().__init__(connection, replica, 0)

@@ -10,7 +10,7 @@ from .._state._replica import Kind, Replica
 
 
 class RoundEdits:
-    """Compares the parameters at the end of a round with those that the script continues with."""
+    """A check that the script continues with the parameters that it had at the end of a round."""
 
     def __init__(self, launcher: Launcher, replica: Replica) -> None:
         self._launcher, self._replica = launcher, replica

@@ -25,7 +25,7 @@ _POLL_SECONDS = 0.1
 
 
 class Site(Updates):
-    """A site never replaces the server's model, and waits for the others only at the end of a round."""
+    """A site's strategy. It never replaces the server's model, and waits only at the end of a round."""
 
     def start(self) -> None:
         self._scaling = SiteScaling(self.replica, self.variables.statistics, self.launcher)

@@ -11,7 +11,7 @@ from .peers import Peers
 
 
 class Skipped(Strategy):
-    """Communicates nothing, and gives the replica the recorded result."""
+    """A strategy that communicates nothing, and gives the replica the recorded result."""
 
     def start(self) -> None:
         history, training = self.connection.history, self.progress.training

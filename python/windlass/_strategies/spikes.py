@@ -7,7 +7,10 @@ _RATIO, _FOLLOWING = 10, 3
 
 
 class SpikeCheck:
-    """Unfreezing layers or raising the learning rate is no spike, because the next updates are large too."""
+    """A check for one update that is far larger than those before and after it.
+
+    Unfreezing layers or raising the learning rate is no spike, because the next updates are large too.
+    """
 
     def __init__(self, checks_first: bool) -> None:
         self._checks_first, self._largest = checks_first, 0.0

@@ -12,7 +12,7 @@ from .peers import Peers
 
 
 class Statistics:
-    """Averages the floating-point buffers that training changes. Constant ones are never sent."""
+    """A replica's buffers. Floating-point ones that change are averaged, and constant ones never sent."""
 
     def __init__(self, client: Client, peers: Peers, replica: Replica) -> None:
         self._client, self._peers, self._replica = client, peers, replica

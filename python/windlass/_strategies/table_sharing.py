@@ -14,7 +14,7 @@ from .peers import Peers
 
 
 class TableSharing:
-    """The workers own the dense parameters, so the tables follow whenever those restart or are loaded."""
+    """A training's tables, which follow whenever the workers restart or load their dense parameters."""
 
     def __init__(self, strategy: Strategy, peers: Peers) -> None:
         self._strategy, self._peers = strategy, peers

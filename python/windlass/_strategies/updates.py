@@ -28,7 +28,7 @@ _UNFREEZE_HINT = "unfreeze it before training begins, or use `--mode sync`"
 
 
 class Updates(Pushing):
-    """Pushes after every step, after each interval of `--sync-every`, or after each federated round."""
+    """The strategy that pushes an update after each step, `--sync-every` interval or federated round."""
 
     def __init__(self, connection: Connection, replica: Replica, training: int) -> None:
         super().__init__(connection, replica, training)

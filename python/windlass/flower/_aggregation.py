@@ -15,7 +15,7 @@ from ._model import Model
 
 @dataclasses.dataclass
 class CustomAggregation:
-    """Aggregates each round once. Its result stands after a rollback, so the strategy never goes back."""
+    """A strategy's own aggregation. It runs once per round, and its result stands after a rollback."""
 
     app: App
     strategy: Any

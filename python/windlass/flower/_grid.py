@@ -128,7 +128,7 @@ class LocalGrid(NodeList):
 
 
 class Outcomes:
-    """Notices if no client ever succeeds, which means a bug in the app rather than dropouts."""
+    """A tally of the replies. If no client ever succeeds, the app has a bug rather than dropouts."""
 
     def __init__(self) -> None:
         # These are by category of message, such as "train" or "query".

@@ -16,7 +16,7 @@ from ._records import node_of
 
 
 class StrategyRule:
-    """Calls `configure_train`, in which many strategies remember the model, and then `aggregate_train`."""
+    """A rule that calls `configure_train`, where strategies may save the model, then `aggregate_train`."""
 
     def __init__(self, strategy: Any) -> None:
         self._strategy, self._name = strategy, type(strategy).__name__

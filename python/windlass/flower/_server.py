@@ -69,7 +69,7 @@ def run(app: App, connection: Launcher) -> None:
 
 
 class _WorkerThread(threading.Thread):
-    """Runs rank 0's worker, which sleeps through rounds in which it has no clients."""
+    """The thread of rank 0's worker, which sleeps through rounds in which it has no clients."""
 
     worker: Worker
     _error: BaseException | None = None
@@ -97,7 +97,7 @@ class _WorkerThread(threading.Thread):
 
 
 class _Rounds:
-    """Calls a strategy in the order of Flower's `Strategy.start`.
+    """The loop that calls a strategy in the order of Flower's `Strategy.start`.
 
     After a restart, the completed rounds are replayed from the journal. That restores the histories,
     and any state that the strategy derives from round numbers and replies. The replies' arrays are not

@@ -40,7 +40,7 @@ def without_files(callback: Any) -> Any:
 
 
 class CsvRows(keras.callbacks.Callback):  # type: ignore[misc]
-    """Remembers the rows of a `CSVLogger`, which empties its file when a restarted script calls `fit`."""
+    """A backup of the rows of a `CSVLogger`, which empties its file when a restarted script calls `fit`."""
 
     def __init__(self, logger: Any) -> None:
         super().__init__()

@@ -67,7 +67,7 @@ def warn_about_unshared_fits() -> None:
 
 
 class _Last(keras.callbacks.Callback):  # type: ignore[misc]
-    """Runs after the script's callbacks, and sees what they have done."""
+    """The callback that runs after those of the script, and sees what they have done."""
 
     def __init__(self, callbacks: Any, options: Options) -> None:
         super().__init__()
@@ -92,7 +92,7 @@ class _Last(keras.callbacks.Callback):  # type: ignore[misc]
 
 
 class _First(keras.callbacks.Callback):  # type: ignore[misc]
-    """Runs before the script's callbacks, so that they see the shared model and metrics."""
+    """The callback that runs before those of the script, so that they see the shared model and metrics."""
 
     def __init__(self, last: _Last) -> None:
         super().__init__()
@@ -109,7 +109,7 @@ class _First(keras.callbacks.Callback):  # type: ignore[misc]
 
 
 class _Fit:
-    """Joins the run when it is created, and then supplies the steps of `fit`."""
+    """One call of `fit`. It joins the run when it is created, and then supplies the steps."""
 
     def __init__(self, callbacks: Any, options: Options) -> None:
         _unfinished.close()

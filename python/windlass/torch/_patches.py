@@ -21,7 +21,7 @@ Function = Callable[..., Any]
 
 
 class Patch:
-    """Replaces a function or a method with a call of `handler(original, *args, **kwargs)`."""
+    """The replacement of a function or a method with a call of `handler(original, *args, **kwargs)`."""
 
     def __init__(self, owner: Any, name: str, decorate: Function = lambda function: function) -> None:
         self.owner, self.name, self._decorate = owner, name, decorate
@@ -57,7 +57,7 @@ class Patch:
 
 
 class _ImportedPatch(Patch):
-    """Also replaces a function in the modules that have imported it by name."""
+    """A patch that also replaces a function in the modules that have imported it by name."""
 
     def _replace(self, old: Function, new: Function) -> None:
         for module in list(sys.modules.values()):

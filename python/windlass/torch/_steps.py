@@ -22,7 +22,7 @@ _DEPTH_MAX = 8
 
 
 class StepTracker:
-    """Optimizers that share a backward pass take one step together, unless `counts_each_optimizer`."""
+    """A step counter. Optimizers that share a backward pass count once, unless `counts_each_optimizer`."""
 
     def __init__(self, counts_each_optimizer: bool) -> None:
         self._counts_each_optimizer = counts_each_optimizer

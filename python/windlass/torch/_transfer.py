@@ -106,7 +106,7 @@ def wait_for_streams(tensors: Iterable[Tensor]) -> None:
 
 
 class Handover:
-    """Passes tensors to another thread, without waiting for the work that this one has queued on them.
+    """A transfer of tensors to another thread, which does not wait for the work queued on them.
 
     Outputs need this too, because earlier work may still use their memory (rule 3).
     """
@@ -149,7 +149,7 @@ def mark_ready(tensor: Tensor) -> None:
 
 
 class DownloadQueue:
-    """Downloads tensors in buckets on a side stream, while the device computes further ones.
+    """A queue that downloads tensors in buckets on a side stream, while the device computes further ones.
 
     A tensor must not change until its copy has been taken. The copy of a sparse tensor is dense.
     """

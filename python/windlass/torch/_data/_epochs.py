@@ -75,7 +75,7 @@ class Fetcher:
 
 
 class IndexEpoch(Epoch):
-    """Loads only this worker's batches, and resumes without loading the completed ones."""
+    """An epoch that loads only this worker's batches, and resumes without loading the completed ones."""
 
     def __init__(
         self,

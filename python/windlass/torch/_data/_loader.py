@@ -30,7 +30,7 @@ from ._stream import Stream
 
 
 class PartitionedLoader:
-    """Yields this worker's batches while the script trains, and all batches otherwise."""
+    """A loader that yields this worker's batches while the script trains, and all batches otherwise."""
 
     def __init__(self, loader: Any, partition: bool, labels: Any, is_federated: bool) -> None:
         self.original = loader

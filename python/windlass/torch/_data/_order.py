@@ -140,7 +140,7 @@ class Order:
 
 
 class Batching:
-    """Draws and regroups the batches of one DataLoader."""
+    """The way in which one DataLoader's batches are drawn and regrouped."""
 
     def __init__(self, loader: DataLoader[Any], labels: Any) -> None:
         self._loader, self._labels = loader, labels

@@ -40,7 +40,7 @@ def _start(start: Callable[..., None], iterator: Any, loader: DataLoader[Any]) -
 
 
 class _LoaderProcess:
-    """Wraps a loader's `worker_init_fn`. Each of its processes gets a copy of this object."""
+    """A wrapper of a loader's `worker_init_fn`. Each of the loader's processes gets a copy."""
 
     def __init__(self, loader: DataLoader[Any], entropy: random.Random, is_split: bool) -> None:
         self._initialize, self._collate = loader.worker_init_fn, loader.collate_fn

@@ -120,7 +120,7 @@ def _create(options: Any, _: Any) -> ProcessGroup:
 
 
 class _Store(Store):
-    """Stands in for torchrun's key-value store, which the backend does not need."""
+    """A stand-in for torchrun's key-value store, which the backend does not need."""
 
     def _unsupported(self, *_: Any, **__: Any) -> NoReturn:
         raise NotImplementedError(

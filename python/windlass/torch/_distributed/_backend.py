@@ -38,7 +38,7 @@ def _unsupported(name: str) -> Callable[..., NoReturn]:
 
 
 class _Features:
-    """Answers what PyTorch asks of a group's backend before it uses an optional feature."""
+    """The answers to what PyTorch asks of a group's backend before it uses an optional feature."""
 
     supports_coalescing = supports_splitting = _supports_time_estimate = False
 
@@ -51,7 +51,10 @@ class _Features:
 
 @uncompiled_methods
 class ProcessGroup(dist.ProcessGroup):
-    """Every call returns at once, and runs on the group's thread. Options are read before it returns."""
+    """A process group over the servers.
+
+    Every call returns at once, and runs on the group's thread. Options are read before it returns.
+    """
 
     def __init__(self, link: Link, name: str, ranks: list[int], timeout: float) -> None:
         self._link, self._name, self._timeout = link, name, timeout

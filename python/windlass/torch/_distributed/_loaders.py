@@ -67,7 +67,7 @@ class _Epoch:
 
 
 class Loaders:
-    """A backward pass belongs to the loader that was read last, among those whose loop is in progress."""
+    """The script's loaders. A backward pass belongs to the last one read whose loop is in progress."""
 
     def __init__(self, on_epoch_end: Callable[[], None], on_unclear_epoch: Callable[[str], None]) -> None:
         self._on_epoch_end, self._on_unclear_epoch = on_epoch_end, on_unclear_epoch

@@ -29,7 +29,10 @@ _SETUP_CALLS = 2
 
 
 class LocalTrainer(Trainer):
-    """A training begins where DDP would first have averaged gradients, which all ranks reach together."""
+    """A rank outside sync.
+
+    A training begins where DDP would first have averaged gradients, which all ranks reach together.
+    """
 
     def __init__(self, launcher: Launcher, timeout: timedelta) -> None:
         super().__init__(launcher, timeout, "updates")

@@ -25,7 +25,7 @@ _CODECS = "`--push-codec` or `--pull-codec`"
 
 
 class SynchronousTrainer(Trainer):
-    """Reports the steps, and applies the run's codecs to the gradients of DDP."""
+    """A rank in sync. It reports the steps, and applies the run's codecs to the gradients of DDP."""
 
     def __init__(self, launcher: Launcher, timeout: timedelta) -> None:
         super().__init__(launcher, timeout, "average")

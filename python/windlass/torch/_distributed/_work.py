@@ -62,7 +62,7 @@ def resolve(future: Future[Any], job: Callable[[], Any]) -> None:
 
 
 class Waits:
-    """Measures how long the script waits for its calls."""
+    """The time that the script spends waiting for its calls."""
 
     def __init__(self, record: Callable[[float], None]) -> None:
         self._record = record

@@ -31,7 +31,7 @@ _ATTRIBUTE = "_windlass"
 
 
 class Automatic(Joined):
-    """Guesses the arguments of `join`, until the script calls that itself or opens a process group."""
+    """A driver that guesses the arguments of `join`, until the script calls it or opens a process group."""
 
     def __init__(self) -> None:
         # The optimizers that have been considered for a training.

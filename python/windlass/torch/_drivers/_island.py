@@ -101,7 +101,7 @@ def _seed_follower(index: int, is_private: bool) -> None:
 
 
 class _Evaluation:
-    """Runs `evaluate=` and `validate=` in all processes, since a forward pass may be a collective call."""
+    """The `evaluate=` and `validate=` of all processes, since a forward pass may be a collective call."""
 
     def __init__(self, island: Island, request: Request) -> None:
         self._island, self._request = island, request

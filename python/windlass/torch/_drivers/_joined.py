@@ -19,7 +19,7 @@ from ._request import Request, check, start
 
 
 class Joined(TorchDriver):
-    """Passes PyTorch's events on to the training that it has begun."""
+    """A driver that passes PyTorch's events on to the training that it has begun."""
 
     _training: TrainingEvents | None = None
 

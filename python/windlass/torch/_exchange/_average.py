@@ -25,8 +25,9 @@ Parameters = dict[str, torch.Tensor]
 
 
 class AverageTraining(Training):
-    """A gradient that has been averaged is equal on all workers, so averaging it again changes nothing.
+    """A training in which the workers average their gradients.
 
+    A gradient that has been averaged is equal on all workers, so averaging it again changes nothing.
     Accumulation therefore needs no bookkeeping: each exchange averages whatever the gradients hold.
     """
 

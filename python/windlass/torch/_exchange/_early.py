@@ -22,7 +22,7 @@ GradientState = tuple[torch.Tensor | None, int]
 
 
 class EarlySending:
-    """Sends a gradient as soon as it is computed, if it was final at that point in earlier backward passes.
+    """The hooks that send a gradient once it is computed, if it was final then in earlier backward passes.
 
     Reentrant activation checkpointing adds to the gradient of a shared parameter several times, and a hook
     may read or modify a gradient. Such a script exchanges its gradients after the backward pass.

@@ -23,7 +23,7 @@ from ._training import Training
 
 
 class GradientsTraining(Training):
-    """The script's optimizer only supplies the learning rate."""
+    """A training in which the servers run the optimizer. The script's only supplies the learning rate."""
 
     strategy: Gradients
 

@@ -15,7 +15,7 @@ _TENSORS_MAX = 16
 
 
 class InputCheck:
-    """Watches the model's calls in a few steps after the first, during which a script may have joined."""
+    """A check of the model's inputs in a few steps after the first, during which a script may have joined."""
 
     def __init__(self, strategy: Strategy, models: Sequence[nn.Module]) -> None:
         self._recorder = BatchRecorder(f"inputs of training {strategy.progress.training}")

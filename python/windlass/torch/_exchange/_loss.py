@@ -24,7 +24,7 @@ def is_check_due(steps: int) -> bool:
 
 
 class LossCheck:
-    """Reads from the autograd graph how the loss declares that it reduces its batch."""
+    """A check of the reduction that the loss declares in the autograd graph."""
 
     def __init__(self) -> None:
         # The factors of each sum so far. One that follows the batch, such as a token count, varies.

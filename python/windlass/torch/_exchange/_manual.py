@@ -9,7 +9,7 @@ _HINT = "make the update with an optimizer, such as torch.optim.SGD"
 
 
 class ManualUpdateCheck:
-    """Compares the parameters between backward passes that no step separates.
+    """A check for parameters that change between backward passes that no step separates.
 
     A change alone proves nothing, since methods such as SAM make one within a step. It counts only if the
     step never comes.

@@ -17,7 +17,7 @@ from ._flat import flatten, gradient_of
 
 
 class Overlap:
-    """Copies each gradient into the push buffer as soon as it is computed.
+    """The hooks that copy each gradient into the push buffer as soon as it is computed.
 
     A push runs from the last parameter to the first. `send_from` is called with a parameter's index once its
     gradient and the gradients of all later parameters are ready. `reject` is called with any condition that

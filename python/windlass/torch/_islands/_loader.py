@@ -44,10 +44,11 @@ class _Scope(enum.Enum):
 
 
 class IslandLoader(PartitionedLoader):
-    """The leader runs each epoch as any worker does. Its batches are the sizes of the processes' batches.
+    """The loader of one process of an island.
 
-    With a `JoinedBatching`, it plans the indices of each step and splits them. Otherwise every process reads
-    its own loader.
+    The leader runs each epoch as any worker does. Its batches are the sizes of the processes' batches. With a
+    `JoinedBatching`, it plans the indices of each step and splits them. Otherwise every process reads its own
+    loader.
     """
 
     def __init__(self, loader: Any, partition: bool, labels: Any) -> None:

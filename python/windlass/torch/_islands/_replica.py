@@ -19,9 +19,10 @@ from . import _group
 
 
 class IslandReplica(TorchReplica):
-    """Every process has one. The leader's is used within `Island.run_on_leader`, and directs the others.
+    """An island's model, as one of its processes holds it.
 
-    As under DDP, the leader's buffers are the ones that count.
+    The leader's replica is used within `Island.run_on_leader`, and directs the others. As under DDP, the
+    leader's buffers are the ones that count.
     """
 
     def __init__(self, island: Island, modules: Sequence[nn.Module], *arguments: Any) -> None:

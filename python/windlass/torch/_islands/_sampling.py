@@ -24,7 +24,7 @@ _UNAWARE_OF_RANKS = (RandomSampler, SequentialSampler, SubsetRandomSampler, Weig
 
 
 class JoinedBatching(Batching):
-    """Each batch has the examples of all processes for one step."""
+    """The batching of a whole island. Each batch has the examples of all processes for one step."""
 
     def __init__(self, dataset: Any, batches: BatchSampler, labels: Any, is_split: bool) -> None:
         super().__init__(DataLoader(dataset, batch_sampler=batches), labels)

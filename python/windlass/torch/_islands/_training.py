@@ -33,9 +33,10 @@ from ._sampling import record_whole_loaders
 
 
 class IslandTraining(TrainingEvents):
-    """DDP or FSDP2 averages gradients within the island. In sync, the leaders then average theirs.
+    """One process's part in the training of an island.
 
-    Both means are unweighted. If the batches of a step differ in size, each process scales its gradient.
+    DDP or FSDP2 averages gradients within the island. In sync, the leaders then average theirs. Both means
+    are unweighted. If the batches of a step differ in size, each process scales its gradient.
     """
 
     replica: IslandReplica

@@ -29,7 +29,7 @@ _NUMPY_FLOATS = (torch.float16, torch.float32, torch.float64, torch.complex64, t
 
 
 class TorchReplica(Replica):
-    """With several modules, each name starts with the module's index."""
+    """The tensors of PyTorch modules. With several modules, each name starts with the module's index."""
 
     def __init__(
         self,

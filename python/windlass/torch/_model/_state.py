@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class TrainingState:
-    """Identifies these objects by their types and by the names of their parameters."""
+    """A model's optimizers, schedulers and scalers, identified by type and by their parameters' names."""
 
     def __init__(
         self, replica: "TorchReplica", joined: Sequence[Optimizer], schedulers: Sequence[Any]

@@ -56,7 +56,7 @@ def _like(proxy: torch.Tensor, rows: torch.Tensor) -> torch.Tensor:
 
 
 class _Lookup(torch.autograd.Function):
-    """Makes the rows depend on the proxies, so that a backward pass reaches them."""
+    """The operation that makes the rows depend on the proxies, so that a backward pass reaches them."""
 
     @staticmethod
     def forward(

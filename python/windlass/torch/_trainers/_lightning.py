@@ -26,7 +26,7 @@ from ._base import TrainerAdapter, replaced, study_metrics
 
 
 class LightningAdapter(TrainerAdapter):
-    """Validates with `validation_step`, and reports what the module logs."""
+    """A Lightning trainer. It validates with `validation_step`, and reports what the module logs."""
 
     modules = ("lightning.pytorch.trainer.trainer", "pytorch_lightning.trainer.trainer")
     name = "Lightning's Trainer"

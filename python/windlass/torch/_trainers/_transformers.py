@@ -18,7 +18,7 @@ _TIMINGS = ("_runtime", "_per_second", "_preparation_time", "_compilation_time")
 
 
 class TransformersAdapter(TrainerAdapter):
-    """Validates with `eval_dataset` and `compute_metrics`."""
+    """A Hugging Face trainer. It validates with `eval_dataset` and `compute_metrics`."""
 
     modules = ("transformers.trainer",)
     name = "The Trainer of Transformers"
