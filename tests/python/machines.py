@@ -9,7 +9,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from workspace import TIMEOUT, can_create_namespaces, until
+from workspace import can_create_namespaces, until
 
 HAS_TOOLS = can_create_namespaces() and all(map(shutil.which, ["sshd", "nft", "setpriv"]))
 VMS = ["vm0", "vm1", "vm2"]
@@ -37,9 +37,10 @@ class Machine:
             cd {name}; hostname {name}; ip link set lo up; mount --bind /dev/null /etc/resolv.conf
             mount --bind hosts /etc/hosts; mount --bind passwd /etc/passwd
             mount -t tmpfs -o mode=755 none /run; mkdir /run/home /run/tmp /run/sshd
-            mount --bind home /run/home; mount --bind tmp /run/tmp; touch up; exec sleep {2 * TIMEOUT}
+            mount --bind home /run/home; mount --bind tmp /run/tmp; touch up; exec sleep infinity
         """
-        self.holder = workspace.start("unshare", "--net", "--mount", "--uts", "sh", "-ec", script)
+        unshare = ["setpriv", "--pdeathsig=KILL", "unshare", "--net", "--mount", "--uts"]
+        self.holder = workspace.start(*unshare, "sh", "-ec", script)
         self.holder.until((self.path / "up").exists)
         self._enter = ["nsenter", f"--target={self.holder.pid}", "--net", "--mount", "--uts"]
         self._network, self._services = os.readlink(f"/proc/{self.holder.pid}/ns/net"), {self.holder.pid}

@@ -43,9 +43,9 @@ class Process(subprocess.Popen[bytes]):
     """A background process. Its output goes to files, so it never blocks on a full pipe."""
 
     def __init__(self, command: list[str], directory: Path, logs: Path, env: Environment) -> None:
-        self._logs = logs.with_suffix(".stdout"), logs.with_suffix(".stderr")
+        self.logs = logs.with_suffix(".stdout"), logs.with_suffix(".stderr")
         merged = {name: value for name, value in {**os.environ, **env}.items() if value is not None}
-        with self._logs[0].open("wb") as out, self._logs[1].open("wb") as err:
+        with self.logs[0].open("wb") as out, self.logs[1].open("wb") as err:
             super().__init__(
                 command, cwd=directory, env=merged, stdin=subprocess.DEVNULL, stdout=out, stderr=err
             )
@@ -53,7 +53,7 @@ class Process(subprocess.Popen[bytes]):
     @property
     def output(self) -> str:
         """Everything written so far: standard output, then standard error."""
-        return "".join(log.read_text(errors="replace") for log in self._logs)
+        return "".join(log.read_text(errors="replace") for log in self.logs)
 
     def until(self, condition: Callable[[], Any]) -> None:
         """Waits until `condition` holds. Fails with the output if the process exits first."""
@@ -66,7 +66,7 @@ class Process(subprocess.Popen[bytes]):
             self.wait(TIMEOUT)
         assert self.returncode is not None, f"still running after {TIMEOUT} s:\n{self.output}"
         assert code in (None, self.returncode), self.output
-        stdout, stderr = (log.read_text(errors="replace") for log in self._logs)
+        stdout, stderr = (log.read_text(errors="replace") for log in self.logs)
         return subprocess.CompletedProcess(self.args, self.returncode, stdout, stderr)
 
     def stop(self) -> None:
