@@ -100,9 +100,14 @@ class Session:
 session = Session()
 
 
-class _Callbacks(NamedTuple):
+class _Declaration(NamedTuple):
+    """The arguments of `begin` with which the first training joins the run."""
+
+    share: str
+    examples: int
     evaluate: Callable[[], Any] | None
     validate: Callable[[], Any] | None
+    optimizer: ServerOptimizer | None
 
 
 def begin(
@@ -161,10 +166,9 @@ def begin(
         replica.study_names = _study_names.match(replica, link.study_variables)
     if (previous := session.current) is not None:
         previous.finish()
+    declaration = _Declaration(share, examples, evaluate, validate, optimizer)
     with replica.caching_reads():
-        strategy = session.latest = _next_strategy(
-            link, replica, share, examples, _Callbacks(evaluate, validate), optimizer, resume
-        )
+        strategy = session.latest = _next_strategy(link, replica, declaration, resume)
         strategy.epoch_examples, strategy.validate = own_examples, validate
         strategy.begin()
     _agreement.compare(link)
@@ -193,25 +197,17 @@ def _select_local(
         replica.local = _local_tensors.unshared(replica)
 
 
-def _next_strategy(
-    link: Launcher,
-    replica: Replica,
-    share: str,
-    examples: int,
-    callbacks: _Callbacks,
-    optimizer: ServerOptimizer | None,
-    resume: bool,
-) -> Strategy:
+def _next_strategy(link: Launcher, replica: Replica, declaration: _Declaration, resume: bool) -> Strategy:
     if link.models_to_validate:
         return LateValidation(link, replica)
-    kind = Site if link.is_site else _STRATEGIES[share]
+    kind = Site if link.is_site else _STRATEGIES[declaration.share]
     if link.has_client_privacy:
         kind = PrivateSite if link.is_site else PrivateWorker
     if (connection := session.connection) is None:
-        connection, starting_digest = _connect(link, replica, share, examples, callbacks, optimizer)
+        connection, starting_digest = _connect(link, replica, declaration)
         session.connection = connection
         kind.load_restart_point(connection, starting_digest, resume)
-    elif (share, optimizer) != (connection.share, connection.optimizer):
+    elif (declaration.share, declaration.optimizer) != (connection.share, connection.optimizer):
         raise refused(
             "a later training needs another strategy, or another optimizer on the servers, than the first",
             hint=if_script_joins('pass share="updates" to every join()', otherwise="add `--sync-every 1`"),
@@ -226,15 +222,9 @@ def _next_strategy(
     return (Skipped if is_skipped else kind)(connection, replica, training)
 
 
-def _connect(
-    link: Launcher,
-    replica: Replica,
-    share: str,
-    examples: int,
-    callbacks: _Callbacks,
-    optimizer: ServerOptimizer | None,
-) -> tuple[Connection, str]:
+def _connect(link: Launcher, replica: Replica, declaration: _Declaration) -> tuple[Connection, str]:
     """Also returns the digest of the weights that the script has started with."""
+    share, examples, evaluate, validate, optimizer = declaration
     variables = Variables(replica, share, link.is_released_format)
     starting_digest, untrained = (replica.digest(), "") if share == "average" else variables.digests(replica)
     starting_digest += replica.tables.digest()
@@ -242,7 +232,7 @@ def _connect(
         _load_initial_model(link, replica, variables, Path(link.init_from))
         untrained = untrained and variables.digests(replica)[1]
     if link.is_evaluator:
-        _serve_evaluations(link, replica, variables, callbacks.evaluate)
+        _serve_evaluations(link, replica, variables, evaluate)
     state = {"tensors": variables.remainder(replica), "init_from": link.init_from, "digest": starting_digest}
     final_state = link.directory / FINAL_STATE_FILE
     if link.extends and final_state.exists():
@@ -251,7 +241,7 @@ def _connect(
     if replica.tables:
         state["tables"] = initial_tables
     options: dict[str, Any] = {"share": share, "examples": examples}
-    options |= {"evaluates": callbacks.evaluate is not None, "validates": callbacks.validate is not None}
+    options |= {"evaluates": evaluate is not None, "validates": validate is not None}
     options["host_bytes"] = replica.host_bytes(runs_optimizer=share != "gradients")._asdict()
     if optimizer is not None:
         options["optimizer"] = optimizer.spec
