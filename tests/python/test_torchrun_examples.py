@@ -72,3 +72,19 @@ def other_modes():
 @pytest.mark.parametrize(("name", "flags"), list(other_modes()))
 def test_other_modes(workspace, name, flags):
     assert final_accuracy(ranks.start(workspace, flags, script(name)).finish()) > MIN_ACCURACY
+
+
+def language_model_commands():
+    """CI runs the command in the README."""
+    for index, flags in enumerate(documented_flags("language_model")):
+        yield pytest.param(flags, marks=[pytest.mark.slow] if index else [])
+
+
+@pytest.mark.parametrize("flags", list(language_model_commands()))
+def test_the_language_model_learns(workspace, flags):
+    budget = ["--max-bytes", 20_000, "--epochs", 3, "--batch-size", 8]
+    done = ranks.start(workspace, flags, script("language_model"), *budget).finish()
+    first, _, last = map(float, re.findall(r"val loss (\S+)", done.stdout))
+    # The frequencies of the bytes alone give a loss of about 3.15.
+    assert last < min(first, 3.1)
+    assert "warning:" not in done.stderr
