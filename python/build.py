@@ -1,4 +1,4 @@
-"""Hatch build hook that adds the Rust extension module, the three programs and their license notices to the wheel.
+"""Hatch build hook that adds the extension module, the programs and their license notices to the wheel.
 
 By default the hook runs `cargo build`. Two environment variables change that:
 
@@ -28,8 +28,8 @@ MODULE = "lib_windlass.dylib" if sys.platform == "darwin" else "lib_windlass.so"
 MACOS_VERSION = "11.0"
 NOTICE_FILE = re.compile(r"(un)?licen[cs]e|copying|copyright|notice", re.IGNORECASE)
 NOTICES_INTRODUCTION = """\
-The programs and the extension module of Windlass contain code from the crates below, and from the Rust standard
-library (MIT OR Apache-2.0, copyright The Rust Project Contributors).
+The programs and the extension module of Windlass contain code from the crates below, and from the Rust
+standard library (MIT OR Apache-2.0, copyright The Rust Project Contributors).
 """
 
 
@@ -114,7 +114,7 @@ def linked_crates(root: str) -> list[dict[str, Any]]:
 
 
 def license_notices(crates: list[dict[str, Any]]) -> str:
-    """Lists the crates, and then each distinct license or notice in their sources, including bundled C libraries."""
+    """Lists the crates, and each distinct license or notice in their sources and bundled C libraries."""
     lines: list[str] = [NOTICES_INTRODUCTION]
     files_by_text: dict[str, list[str]] = {}
     for crate in crates:

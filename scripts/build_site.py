@@ -2,8 +2,8 @@
 
 Install scripts/site-requirements.txt, and run `python scripts/build_site.py`.
 
-The pages link to examples and source files by relative paths, which work in a clone. On the site, each such file
-becomes a page under repository/.
+The pages link to examples and source files by relative paths, which work in a clone. On the site, each
+such file becomes a page under repository/.
 """
 
 import os
@@ -25,7 +25,7 @@ NOT_SEARCHED = "---\nsearch: {exclude: true}\n---\n"
 
 
 def collect_sources() -> None:
-    """Copies docs/, adds a page for each file outside it that is linked, and points the links at those pages."""
+    """Copies docs/, adds a page for each linked file outside it, and points the links at those pages."""
     shutil.rmtree(SOURCES, ignore_errors=True)
     shutil.copytree(DOCS, SOURCES)
     pending = sorted(DOCS.rglob("*.md"))

@@ -54,7 +54,8 @@ def test_the_description_has_no_relative_links(wheel):
 def test_every_linked_crate_has_a_license_notice(wheel):
     name = f"windlass_ps-{VERSION}.dist-info/extra_metadata/THIRD-PARTY-NOTICES.txt"
     notices = zipfile.Path(wheel, name).read_text(encoding="utf-8")
-    tree = "cargo tree --locked -p windlass -p windlass-python -F windlass/object-store,windlass/parquet -e normal"
+    features = "windlass/object-store,windlass/parquet"
+    tree = f"cargo tree --locked -p windlass -p windlass-python --features {features} --edges normal"
     linked = re.findall(r"([\w-]+) v(\S+)", subprocess.check_output(tree.split(), cwd=ROOT, text=True))
     crates = {f"{name} {version}" for name, version in linked if not name.startswith("windlass")}
     assert len(crates) > 100
