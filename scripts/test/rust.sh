@@ -18,7 +18,8 @@ build() {
         step "build: release" cargo build --locked "${targets[@]}" --release --target-dir "$target/optimized" \
             --features windlass/object-store,windlass/parquet
     fi
-    if selected rust; then targets+=(--tests); fi
+    # Any test target enables the features of the dev-dependencies, so all parts and `cargo test` share one build.
+    if selected rust; then targets+=(--tests); else targets+=(--test help); fi
     if selected rust mutations || { ! "$all" && selected hunt python newest clusters; }; then
         step "build: workspace" cargo build --locked "${targets[@]}"
     fi
