@@ -11,8 +11,9 @@ use windlass_report::live::{EventMarker, LivePoint, RunPosition};
 
 use super::files::JsonFile;
 use super::rounds::Rounds;
-use crate::run_dir::tail::Tail;
-use crate::run_dir::{EVALUATIONS_FILE, EVENTS_FILE, SUMMARY_FILE};
+use crate::run_dir::metrics::EvaluationLog;
+use crate::run_dir::tail::{Tail, parse_unless_push};
+use crate::run_dir::{EVENTS_FILE, SUMMARY_FILE};
 
 /// Only this many recent markers are retained.
 const MARKS_MAX: usize = 100;
@@ -24,7 +25,7 @@ const POINT_INTERVAL_DIVISOR: f64 = 200.0;
 /// The event and evaluation logs of a run.
 pub(super) struct RunLog {
     events: Tail<History>,
-    evaluations: Tail<Vec<Evaluation>>,
+    evaluations: EvaluationLog,
     /// The first release saved evaluations only in the summary.
     summary: JsonFile<Summary>,
 }
@@ -33,7 +34,7 @@ impl RunLog {
     pub(super) fn new(directory: &Path) -> Self {
         Self {
             events: Tail::new(directory.join(EVENTS_FILE)),
-            evaluations: Tail::new(directory.join(EVALUATIONS_FILE)),
+            evaluations: EvaluationLog::new(directory),
             summary: JsonFile::new(directory.join(SUMMARY_FILE)),
         }
     }
@@ -41,23 +42,13 @@ impl RunLog {
     /// Reads the new lines and returns everything read so far. Lines that cannot be parsed are skipped.
     pub(super) fn read(&mut self, plan: &Plan) -> (&History, &[Evaluation]) {
         self.events.follow(|history, line| {
-            // Nearly all lines are applied pushes. Skipping them unparsed reads a long log 30 times faster.
             let needs_pushes = history.progress.is_none() || plan.mode.local().is_some();
-            if (needs_pushes || !EventLine::is_applied(line))
-                && let Some(line) = EventLine::parse(line)
-            {
+            let parse = if needs_pushes { EventLine::parse } else { parse_unless_push };
+            if let Some(line) = parse(line) {
                 history.add(&line, &plan.mode);
             }
         });
-        self.evaluations.follow(|evaluations, line| {
-            let Ok(new) = serde_json::from_str::<Evaluation>(line) else { return };
-            // A run repeats its evaluations after a rollback.
-            let position =
-                |evaluation: &Evaluation| plan.study.and(evaluation.step).unwrap_or(evaluation.examples);
-            evaluations.truncate(evaluations.partition_point(|earlier| position(earlier) < position(&new)));
-            evaluations.push(new);
-        });
-        let evaluations = match &self.evaluations.state[..] {
+        let evaluations = match self.evaluations.read(plan) {
             [] => self.summary.read().map_or(&[][..], |summary| &summary.launcher.evaluations),
             logged => logged,
         };

@@ -38,8 +38,7 @@ pub(super) struct Progress {
 impl Progress {
     /// With `by_version`, steps count the versions of the servers' model instead of the steps of rank 0.
     pub(super) fn read(run: &Path, plan: &Plan, by_version: bool) -> Self {
-        let mut log = Tail::<Self>::new(run.join(EVENTS_FILE));
-        log.follow(|progress, text| match EventLine::parse(text) {
+        Tail::read(run.join(EVENTS_FILE), |progress: &mut Self, text| match EventLine::parse(text) {
             Some(EventLine { at_us, event: Event::Applied(push) }) if push.shard.0 == 0 => {
                 progress.add(plan, at_us, &push, by_version)
             }
@@ -51,8 +50,7 @@ impl Progress {
             }
             Some(EventLine { event: Event::Started, .. }) => progress.has_restarted = true,
             _ => {}
-        });
-        log.state
+        })
     }
 
     fn add(&mut self, plan: &Plan, at_us: u64, push: &PushRecord, by_version: bool) {

@@ -17,11 +17,11 @@ use crate::error::{Failure, OrExit, Outcome};
 use crate::evaluation::family::{Family, RunData};
 use crate::evaluation::load_data;
 use crate::evaluation::scorer::Scorer;
+use crate::run_dir::metrics::EvaluationLog;
 use crate::run_dir::ranking::Ranking;
 use crate::run_dir::tail::Tail;
 use crate::run_dir::{
-    EVALUATIONS_FILE, INITIAL_FILE, LOGS, MODEL_FILE, PLAN_FILE, is_script_plan, read_plan, summary,
-    write_whole,
+    INITIAL_FILE, LOGS, MODEL_FILE, PLAN_FILE, is_script_plan, read_plan, summary, write_whole,
 };
 use crate::ui::warnings::unreported_metric;
 
@@ -88,7 +88,7 @@ impl RunRecord {
         (self.source, self.is_in_percent) = (None, false);
         self.evaluations = match &self.summary {
             Some(summary) if !summary.launcher.evaluations.is_empty() => summary.launcher.evaluations.clone(),
-            _ => recorded_evaluations(&self.directory),
+            _ => EvaluationLog::new(&self.directory).read(&self.plan).to_vec(),
         };
         self.read_script_metrics();
         // Rounding can take a fraction slightly above 1.
@@ -175,9 +175,9 @@ impl RunRecord {
 
     /// Whether the script's workers have warned that they train on the same data.
     pub(super) fn has_identical_batches(&self) -> bool {
-        let mut log = Tail::<bool>::new(self.directory.join(LOGS).join("worker-0.log"));
-        log.follow(|found, line| *found |= IDENTICAL_BATCHES.iter().any(|mark| line.contains(mark)));
-        log.state
+        Tail::read(self.directory.join(LOGS).join("worker-0.log"), |found, line| {
+            *found |= IDENTICAL_BATCHES.iter().any(|mark| line.contains(mark));
+        })
     }
 
     /// The name of a study's run.
@@ -309,15 +309,4 @@ fn status(summary: Option<&Summary>) -> RunStatus {
         Some(FailureKind::TimedOut) => RunStatus::TimedOut { after_s: summary.training_s.round() as u64 },
         Some(FailureKind::CannotOverlap) | None => RunStatus::Failed { reason },
     }
-}
-
-/// The lines of `evaluations.jsonl`, without those that a rollback has undone.
-fn recorded_evaluations(directory: &Path) -> Vec<Evaluation> {
-    let mut file = Tail::<Vec<Evaluation>>::new(directory.join(EVALUATIONS_FILE));
-    file.follow(|evaluations, line| {
-        let Ok(next) = serde_json::from_str::<Evaluation>(line) else { return };
-        while evaluations.pop_if(|last| (last.examples, last.step) >= (next.examples, next.step)).is_some() {}
-        evaluations.push(next);
-    });
-    file.state
 }

@@ -51,9 +51,7 @@ pub(super) struct Timeline {
 impl Timeline {
     /// A log that is missing or unreadable gives an empty timeline.
     pub(super) fn read(run: &Path) -> Self {
-        let mut log = Tail::new(run.join(EVENTS_FILE));
-        log.follow(Self::add);
-        log.state
+        Tail::read(run.join(EVENTS_FILE), Self::add)
     }
 
     fn add(&mut self, text: &str) {
@@ -63,6 +61,7 @@ impl Timeline {
             return text.clone_into(&mut self.last_push);
         }
         let Some(EventLine { at_us, event }) = EventLine::parse(text) else { return };
+        let is_activity = matches!(event, Event::Started | Event::EvaluationPoint(_) | Event::Progress(_));
         match event {
             // The servers start again when a torchrun script defines its model, before any step.
             Event::Started if self.started_us.is_some() && self.has_stepped => {
@@ -73,36 +72,28 @@ impl Timeline {
             Event::Started => self.started_us = Some(at_us),
             Event::EvaluationPoint(point) => _ = self.points.insert(point.point, (at_us, point)),
             Event::Progress(_) => self.has_stepped = true,
-            Event::RolledBack { .. } | Event::Ended { .. } => {
-                self.stopped_us = at_us;
-                return;
-            }
+            Event::RolledBack { .. } | Event::Ended { .. } => self.stopped_us = at_us,
             Event::Opened(round) => {
-                self.rounds_undone +=
-                    std::mem::replace(&mut self.rounds, round.step.0).saturating_sub(round.step.0);
-                return;
+                self.rounds_undone += self.rounds.saturating_sub(round.step.0);
+                self.rounds = round.step.0;
             }
-            Event::Closed(round) => {
-                self.rounds = round.step.0 + 1;
-                return;
-            }
-            Event::Traffic(totals) => return self.traffic.push((at_us, totals)),
-            Event::Milestone { milestone, .. } => return self.reach(at_us, milestone),
+            Event::Closed(round) => self.rounds = round.step.0 + 1,
+            Event::Traffic(totals) => self.traffic.push((at_us, totals)),
+            Event::Milestone { milestone, .. } => self.reach(at_us, milestone),
             Event::Metrics { worker, step, metrics } => {
-                return self.calls.add(worker, Logged { at_us, step: Some(step.0), metrics });
+                self.calls.add(worker, Logged { at_us, step: Some(step.0), metrics });
             }
             Event::Sites { sites } => {
                 let trainers =
                     sites.iter().filter(|site| site.trains() && site.presence != Presence::Invited);
-                return self.trainers.extend(trainers.map(|site| site.worker));
+                self.trainers.extend(trainers.map(|site| site.worker));
             }
-            Event::Rejection { worker, .. } => {
-                *self.rejections.entry(worker).or_default() += 1;
-                return;
-            }
-            _ => return,
+            Event::Rejection { worker, .. } => *self.rejections.entry(worker).or_default() += 1,
+            _ => {}
         }
-        self.last_activity_us = at_us;
+        if is_activity {
+            self.last_activity_us = at_us;
+        }
     }
 
     fn reach(&mut self, at_us: u64, milestone: Milestone) {

@@ -1,4 +1,4 @@
-//! Records a run's metrics while it trains, for the dashboard and for TensorBoard.
+//! Records a run's metrics while it trains, for reports, the dashboard and TensorBoard.
 
 use std::fs::OpenOptions;
 use std::io::Write;
@@ -11,11 +11,33 @@ use windlass_common::wire::{Phase, Status};
 use windlass_process::unix_us;
 
 use super::logged::LoggedMetrics;
+use super::tail::Tail;
 use super::tensorboard::EventFile;
 use super::{EVALUATIONS_FILE, is_script_plan};
 
 /// The time between two samples of the training loss.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Follows the evaluations that a [`MetricsWriter`] records.
+pub(crate) struct EvaluationLog(Tail<Vec<Evaluation>>);
+
+impl EvaluationLog {
+    pub(crate) fn new(run: &Path) -> Self {
+        Self(Tail::new(run.join(EVALUATIONS_FILE)))
+    }
+
+    /// Returns all evaluations so far, without those that a rollback has undone.
+    pub(crate) fn read(&mut self, plan: &Plan) -> &[Evaluation] {
+        // In a study, only the round identifies the model, because training continues while the sites validate.
+        let position = |of: &Evaluation| (plan.study.is_none().then_some(of.examples), of.step);
+        self.0.follow(|evaluations, line| {
+            let Ok(next) = serde_json::from_str(line) else { return };
+            while evaluations.pop_if(|last| position(last) >= position(&next)).is_some() {}
+            evaluations.push(next);
+        });
+        &self.0.state
+    }
+}
 
 /// Appends to the metric files. Training continues if they cannot be written.
 pub(crate) struct MetricsWriter {
@@ -73,5 +95,24 @@ impl MetricsWriter {
         if let Some(file) = self.tensorboard.as_mut().filter(|_| self.may_have_logged) {
             let _ = self.logged.copy_to(file);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use windlass_common::records::Metrics;
+
+    use super::*;
+    use crate::testing::plan_of_model;
+
+    #[test]
+    fn a_rollback_undoes_evaluations_but_a_step_without_examples_does_not() {
+        let (run, plan) = (tempfile::tempdir().unwrap(), plan_of_model("softmax", 1, 1));
+        let mut writer = MetricsWriter::new(run.path(), &plan);
+        for (examples, step) in [(10, 1), (10, 2), (20, 3), (30, 4), (20, 3)] {
+            writer.add_evaluation(&Evaluation::new(&plan, examples, step, Metrics::default()));
+        }
+        let mut log = EvaluationLog::new(run.path());
+        assert_eq!(Vec::from_iter(log.read(&plan).iter().filter_map(|found| found.step)), [1, 2, 3]);
     }
 }

@@ -30,7 +30,7 @@ pub(crate) struct PrintedLine {
 
 /// Calls `visit` with each line of a run, without its escape sequences.
 pub(crate) fn read(run: &Path, mut visit: impl FnMut(PrintedLine)) {
-    Tail::<()>::new(run.join(FILE)).follow(|(), line| {
+    Tail::read(run.join(FILE), |(), line| {
         let Ok(mut line) = serde_json::from_str::<PrintedLine>(line) else { return };
         if line.text.contains('\x1b') {
             line.text = ESCAPES.replace_all(&line.text, "").into_owned();

@@ -5,13 +5,12 @@ use std::path::Path;
 
 use windlass_common::ids::WorkerId;
 use windlass_common::plan::{Mode, Plan};
-use windlass_common::records::{Event, EventLine, Summary};
+use windlass_common::records::{Event, Summary};
 use windlass_common::wire::Validation;
-use windlass_ps::is_push_event;
 use windlass_study::LATE_VALIDATIONS_FILE;
 
 use super::EVENTS_FILE;
-use super::tail::Tail;
+use super::tail::{Tail, parse_unless_push};
 
 /// The sites' results for one model.
 pub(crate) type SiteResults = BTreeMap<WorkerId, Validation>;
@@ -44,15 +43,11 @@ impl Validations {
     }
 
     fn read(log: &Path) -> Self {
-        let mut log = Tail::<Self>::new(log.to_owned());
-        log.follow(|validations, text| {
-            if !is_push_event(text.as_bytes())
-                && let Some(line) = EventLine::parse(text)
-            {
+        Tail::read(log.to_owned(), |validations: &mut Self, text| {
+            if let Some(line) = parse_unless_push(text) {
                 validations.add(&line.event);
             }
-        });
-        log.state
+        })
     }
 
     pub(crate) fn add(&mut self, event: &Event) {

@@ -6,10 +6,9 @@ use std::path::Path;
 use windlass_common::ids::WorkerId;
 use windlass_common::records::{Event, EventLine};
 use windlass_common::wire::Validation;
-use windlass_ps::is_push_event;
 
 use super::EVENTS_FILE;
-use super::tail::Tail;
+use super::tail::{Tail, parse_unless_push};
 
 /// Follows the validations in a run's event log.
 pub(crate) struct WorkerValidations(Tail<Vec<Report>>);
@@ -28,15 +27,14 @@ impl WorkerValidations {
     /// Reads the new lines. Returns the means that a quorum has reported in them.
     pub(crate) fn follow(&mut self) -> Vec<Validation> {
         let mut means = Vec::new();
-        self.0.follow(|reports, text| {
-            let line = Some(text).filter(|text| !is_push_event(text.as_bytes())).and_then(EventLine::parse);
-            match line.map(|line| (line.at_us, line.event)) {
-                Some((at_us, Event::Validation { worker, validation })) => {
-                    reports.push(Report { at_us, worker, result: validation });
-                }
-                Some((_, Event::Validated { mean, has_quorum: true, .. })) => means.push(mean),
-                _ => {}
+        self.0.follow(|reports, text| match parse_unless_push(text) {
+            Some(EventLine { at_us, event: Event::Validation { worker, validation } }) => {
+                reports.push(Report { at_us, worker, result: validation });
             }
+            Some(EventLine { event: Event::Validated { mean, has_quorum: true, .. }, .. }) => {
+                means.push(mean)
+            }
+            _ => {}
         });
         means
     }

@@ -18,9 +18,9 @@ use super::best::{BestModel, link};
 use super::description::Description;
 use crate::error::{OrExit, Outcome};
 use crate::launcher::finish::set_test_metrics;
-use crate::run_dir::metrics::MetricsWriter;
+use crate::run_dir::metrics::{EvaluationLog, MetricsWriter};
 use crate::run_dir::validations::{Validations, final_round};
-use crate::run_dir::{BEST_FILE, EVALUATIONS_FILE, MODEL_FILE, model_file, summary};
+use crate::run_dir::{BEST_FILE, MODEL_FILE, model_file, summary};
 use crate::ui::{privacy, remark};
 
 /// The mean results of the models that a quorum has validated.
@@ -49,9 +49,8 @@ impl Results {
             unranked,
             best,
         };
-        let text = std::fs::read_to_string(directory.join(EVALUATIONS_FILE)).unwrap_or_default();
-        for evaluation in text.lines().filter_map(|line| serde_json::from_str::<Evaluation>(line).ok()) {
-            results.insert(evaluation);
+        for evaluation in EvaluationLog::new(directory).read(&results.plan) {
+            results.insert(evaluation.clone());
         }
         if let Err(failure) = results.adopt_unranked_best() {
             tracing::warn!("{}", failure.message());
