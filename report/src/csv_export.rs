@@ -5,248 +5,198 @@
 
 use csv::{QuoteStyle, WriterBuilder};
 use windlass_common::metric::{AUC, Metric};
-use windlass_common::records::PrivacySpent;
 
 use crate::data::{Comparison, Cost, Outcome, RunResult};
 use crate::privacy;
 use crate::series::{Series, series};
-use crate::sweep::{sweep_lines, throughput};
+use crate::statistics::Mean;
+use crate::sweep::{SweepLine, sweep_lines, throughput};
 
-/// The CSV column names for a `Cost`, in the order of `cost_cells`.
-const COST_COLUMNS: [&str; 9] = [
-    "seconds",
-    "steps",
-    "pushes",
-    "gradient_evaluations",
-    "payload_bytes_up",
-    "payload_bytes_down",
-    "wire_bytes_up",
-    "wire_bytes_down",
-    "accuracy",
+/// Reads one number of a [`Cost`].
+type CostField = fn(&Cost) -> f64;
+
+/// The columns that describe a [`Cost`].
+const COST_COLUMNS: [(&str, CostField); 9] = [
+    ("seconds", |cost| cost.seconds),
+    ("steps", |cost| cost.steps),
+    ("pushes", |cost| cost.pushes),
+    ("gradient_evaluations", |cost| cost.gradient_evaluations),
+    ("payload_bytes_up", |cost| cost.payload_bytes_up),
+    ("payload_bytes_down", |cost| cost.payload_bytes_down),
+    ("wire_bytes_up", |cost| cost.wire_bytes_up),
+    ("wire_bytes_down", |cost| cost.wire_bytes_down),
+    ("accuracy", |cost| cost.accuracy),
 ];
 
 /// Returns CSV with one row per mode, learning rate and seed. Unknown values are empty, and the workers' idle
 /// fractions are joined by semicolons.
 pub fn csv(comparison: &Comparison) -> String {
-    let (metric, auc) = (&comparison.metric, &Metric::standard(AUC));
-    let mut header =
-        ["mode", "rate", "rate_was_chosen", "seed", "outcome", "reason"].map(String::from).to_vec();
-    header.extend(COST_COLUMNS.map(|cost| format!("target_{cost}")));
-    header.extend(COST_COLUMNS.map(|cost| format!("end_{cost}")));
-    let last =
-        ["best_accuracy", "staleness_mean", "staleness_p95", "idle_share", "pushes_late", "examples_late"];
-    header.extend(last.map(String::from));
-    header.extend(
-        [
-            "label",
-            "sweep_value",
-            "directory",
-            "workers",
-            "batch_size",
-            "effective_batch_size",
-            "target_is_upper_bound",
-            "target_separate_client_bytes",
-            "end_separate_client_bytes",
-            "end_loss",
-            "examples_applied",
-            "examples_per_s",
-            "rounds",
-            "rounds_abandoned",
-            "absent_workers",
-            "learned_nothing",
-            "metric",
-            "target_metric",
-            "end_metric",
-            "best_metric",
-            "end_auc",
-            "epsilon",
-            "delta",
-        ]
-        .map(String::from),
-    );
-    let mut text = csv_row(&header);
-    for (row, run) in runs(&series(comparison)) {
-        let mode = row.mode;
-        let (outcome, reason) = match &run.outcome {
-            Outcome::Completed => ("completed", String::new()),
-            Outcome::Diverged { reason } => ("diverged", reason.clone()),
-            Outcome::TimedOut { after_s } => ("timed_out", format!("after {after_s} s")),
-            Outcome::Failed { reason } => ("failed", reason.clone()),
-        };
-        let mut cells = vec![
-            mode.name.clone(),
-            number(mode.rate),
-            mode.rate_was_chosen.to_string(),
-            run.seed.to_string(),
-            outcome.to_owned(),
-            reason,
-        ];
-        cells.extend(cost_cells(run.at_target.as_ref()));
-        cells.extend(cost_cells(run.at_end.as_ref()));
-        cells.extend([run.best_accuracy, run.staleness_mean, run.staleness_p95].map(number));
-        cells.push(run.idle_share.iter().map(|share| number(*share)).collect::<Vec<_>>().join(";"));
-        cells.extend([run.pushes_late, run.examples_late].map(|count| count.to_string()));
-        cells.extend(label_cells(row));
-        cells.extend([run.directory.clone(), mode.workers.to_string()]);
-        cells.extend([mode.batch_size, mode.effective_batch_size].map(optional));
-        cells.push(optional(run.at_target.as_ref().map(|_| run.target_is_upper_bound)));
-        let cost_cell =
-            |cost: &Option<Cost>, field: fn(&Cost) -> f64| number(cost.as_ref().map_or(f64::NAN, field));
-        cells.extend(
-            [&run.at_target, &run.at_end].map(|cost| cost_cell(cost, |cost| cost.separate_client_bytes)),
-        );
-        cells.extend([
-            cost_cell(&run.at_end, |cost| cost.loss),
-            run.examples_applied.to_string(),
-            number(run.examples_per_s),
-        ]);
-        cells.extend([run.rounds, run.rounds_abandoned].map(|count| count.to_string()));
-        cells.extend([optional(run.absent_workers.as_ref().map(Vec::len)), run.learned_nothing.to_string()]);
-        let value = |cost: &Option<Cost>, metric| cost.as_ref().map_or(f64::NAN, |cost| cost.value(metric));
-        cells.push(metric.to_string());
-        cells.extend([&run.at_target, &run.at_end].map(|cost| number(value(cost, metric))));
-        cells.extend([run.best(metric), value(&run.at_end, auc)].map(number));
-        cells.extend(privacy_cells(run.privacy));
-        text.push_str(&csv_row(&cells));
+    let (metric, auc, all) = (&comparison.metric, &Metric::standard(AUC), series(comparison));
+    let mut sheet = Sheet::new(runs(&all));
+    sheet.add("mode", |(row, _)| &row.mode.name);
+    sheet.add("rate", |(row, _)| number(row.mode.rate));
+    sheet.add("rate_was_chosen", |(row, _)| row.mode.rate_was_chosen);
+    sheet.add("seed", |(_, run)| run.seed);
+    sheet.add("outcome", |(_, run)| outcome_and_reason(&run.outcome).0);
+    sheet.add("reason", |(_, run)| outcome_and_reason(&run.outcome).1);
+    for (name, field) in COST_COLUMNS {
+        sheet.add(&format!("target_{name}"), move |(_, run)| at_target(run, field));
     }
-    text
+    for (name, field) in COST_COLUMNS {
+        sheet.add(&format!("end_{name}"), move |(_, run)| at_end(run, field));
+    }
+    sheet.add("best_accuracy", |(_, run)| number(run.best_accuracy));
+    sheet.add("staleness_mean", |(_, run)| number(run.staleness_mean));
+    sheet.add("staleness_p95", |(_, run)| number(run.staleness_p95));
+    sheet.add("idle_share", |(_, run)| Vec::from_iter(run.idle_share.iter().copied().map(number)).join(";"));
+    sheet.add("pushes_late", |(_, run)| run.pushes_late);
+    sheet.add("examples_late", |(_, run)| run.examples_late);
+    sheet.add("label", |(row, _)| &row.label);
+    sheet.add("sweep_value", |(row, _)| optional(row.mode.sweep_value.as_ref()));
+    sheet.add("directory", |(_, run)| &run.directory);
+    sheet.add("workers", |(row, _)| row.mode.workers);
+    sheet.add("batch_size", |(row, _)| optional(row.mode.batch_size));
+    sheet.add("effective_batch_size", |(row, _)| optional(row.mode.effective_batch_size));
+    sheet.add("target_is_upper_bound", |(_, run)| {
+        optional(run.at_target.as_ref().map(|_| run.target_is_upper_bound))
+    });
+    sheet.add("target_separate_client_bytes", |(_, run)| at_target(run, |cost| cost.separate_client_bytes));
+    sheet.add("end_separate_client_bytes", |(_, run)| at_end(run, |cost| cost.separate_client_bytes));
+    sheet.add("end_loss", |(_, run)| at_end(run, |cost| cost.loss));
+    sheet.add("examples_applied", |(_, run)| run.examples_applied);
+    sheet.add("examples_per_s", |(_, run)| number(run.examples_per_s));
+    sheet.add("rounds", |(_, run)| run.rounds);
+    sheet.add("rounds_abandoned", |(_, run)| run.rounds_abandoned);
+    sheet.add("absent_workers", |(_, run)| optional(run.absent_workers.as_ref().map(Vec::len)));
+    sheet.add("learned_nothing", |(_, run)| run.learned_nothing);
+    sheet.add("metric", |_| metric);
+    sheet.add("target_metric", |(_, run)| at_target(run, |cost| cost.value(metric)));
+    sheet.add("end_metric", |(_, run)| at_end(run, |cost| cost.value(metric)));
+    sheet.add("best_metric", |(_, run)| number(run.best(metric)));
+    sheet.add("end_auc", |(_, run)| at_end(run, |cost| cost.value(auc)));
+    sheet.add("epsilon", |(_, run)| optional(run.privacy.map(|spent| spent.epsilon)));
+    sheet.add("delta", |(_, run)| optional(run.privacy.map(|spent| spent.delta)));
+    sheet.into_text()
 }
 
 /// Returns CSV with one row per evaluation of each run.
 pub fn curves_csv(comparison: &Comparison) -> String {
-    let (metric, auc) = (&comparison.metric, &Metric::standard(AUC));
-    let mut header = ["mode", "rate", "seed"].map(String::from).to_vec();
-    header.extend(COST_COLUMNS.map(String::from));
-    header.extend(["loss", "label", "sweep_value", "separate_client_bytes"].map(String::from));
-    header.extend(["metric", "metric_value", "auc"].map(String::from));
-    let mut text = csv_row(&header);
-    for (row, run) in runs(&series(comparison)) {
-        let mode = row.mode;
-        for point in &run.curve {
-            let mut cells = vec![mode.name.clone(), number(mode.rate), run.seed.to_string()];
-            cells.extend(cost_cells(Some(&Cost::from(point))));
-            cells.push(number(point.loss));
-            cells.extend(label_cells(row));
-            cells.push(optional(point.separate_client_bytes));
-            cells.extend([metric.to_string(), number(point.value(metric)), number(point.value(auc))]);
-            text.push_str(&csv_row(&cells));
-        }
+    let (metric, auc, all) = (&comparison.metric, &Metric::standard(AUC), series(comparison));
+    let points = runs(&all).flat_map(|(row, run)| run.curve.iter().map(move |point| (row, run, point)));
+    let mut sheet = Sheet::new(points);
+    sheet.add("mode", |(row, ..)| &row.mode.name);
+    sheet.add("rate", |(row, ..)| number(row.mode.rate));
+    sheet.add("seed", |(_, run, _)| run.seed);
+    for (name, field) in COST_COLUMNS {
+        sheet.add(name, move |(.., point)| number(field(&Cost::from(point))));
     }
-    text
+    sheet.add("loss", |(.., point)| number(point.loss));
+    sheet.add("label", |(row, ..)| &row.label);
+    sheet.add("sweep_value", |(row, ..)| optional(row.mode.sweep_value.as_ref()));
+    sheet.add("separate_client_bytes", |(.., point)| optional(point.separate_client_bytes));
+    sheet.add("metric", |_| metric);
+    sheet.add("metric_value", |(.., point)| number(point.value(metric)));
+    sheet.add("auc", |(.., point)| number(point.value(auc)));
+    sheet.into_text()
 }
 
 /// Returns CSV with one row per client of each federated run.
 pub fn clients_csv(comparison: &Comparison) -> String {
-    let header = [
-        "mode",
-        "rate",
-        "seed",
-        "client",
-        "asked",
-        "aggregated",
-        "late",
-        "dropped",
-        "examples",
-        "accuracy",
-        "label",
-        "sweep_value",
-    ];
-    let mut text = csv_row(&header);
-    for (row, run) in runs(&series(comparison)) {
-        let mode = row.mode;
-        for part in &run.client_contributions {
-            let mut cells = vec![mode.name.clone(), number(mode.rate), run.seed.to_string()];
-            let counts = [part.client, part.asked, part.aggregated, part.late, part.dropped, part.examples];
-            cells.extend(counts.map(|count| count.to_string()));
-            cells.push(part.accuracy.map_or(String::new(), number));
-            cells.extend(label_cells(row));
-            text.push_str(&csv_row(&cells));
-        }
-    }
-    text
+    let all = series(comparison);
+    let parts =
+        runs(&all).flat_map(|(row, run)| run.client_contributions.iter().map(move |part| (row, run, part)));
+    let mut sheet = Sheet::new(parts);
+    sheet.add("mode", |(row, ..)| &row.mode.name);
+    sheet.add("rate", |(row, ..)| number(row.mode.rate));
+    sheet.add("seed", |(_, run, _)| run.seed);
+    sheet.add("client", |(.., part)| part.client);
+    sheet.add("asked", |(.., part)| part.asked);
+    sheet.add("aggregated", |(.., part)| part.aggregated);
+    sheet.add("late", |(.., part)| part.late);
+    sheet.add("dropped", |(.., part)| part.dropped);
+    sheet.add("examples", |(.., part)| part.examples);
+    sheet.add("accuracy", |(.., part)| optional(part.accuracy.map(number)));
+    sheet.add("label", |(row, ..)| &row.label);
+    sheet.add("sweep_value", |(row, ..)| optional(row.mode.sweep_value.as_ref()));
+    sheet.into_text()
 }
 
 /// Returns CSV with one row per mode and sweep value, averaged over seeds, or `None` if there is no sweep.
 pub fn sweep_csv(comparison: &Comparison) -> Option<String> {
-    let (metric, auc) = (&comparison.metric, &Metric::standard(AUC));
-    let (sweep, all) = (comparison.sweep.as_ref()?, series(comparison));
-    let mut text = csv_row(&[
-        "mode",
-        "label",
-        "sweep_value",
-        "examples_per_s",
-        "speedup",
-        "efficiency",
-        "target_seconds",
-        "target_is_upper_bound",
-        "end_accuracy",
-        "end_loss",
-        "staleness_mean",
-        "metric",
-        "end_metric",
-        "end_auc",
-        "epsilon",
-        "delta",
-    ]);
-    for line in sweep_lines(sweep, &all) {
-        for row in line.rows.iter().flatten() {
-            let scaling = line.scaling(row).filter(|_| sweep.varies_workers());
-            let time = row.mean_at_target(|cost| cost.seconds).filter(|_| row.always_reached_target());
-            let ends = [
-                row.mean_at_end(|c| c.accuracy),
-                row.mean_at_end(|c| c.loss),
-                row.mean_over_completed(|run| run.staleness_mean),
-            ];
-            let mut cells = vec![row.mode.name.clone()];
-            cells.extend(label_cells(row));
-            cells.push(optional(throughput(row).map(|mean| mean.value)));
-            cells.extend(
-                [scaling.map(|s| s.speedup), scaling.map(|s| s.efficiency), time.map(|t| t.value)]
-                    .map(optional),
-            );
-            cells.push(optional(time.map(|_| row.has_upper_bound())));
-            cells.extend(ends.map(|mean| optional(mean.map(|mean| mean.value))));
-            cells.push(metric.to_string());
-            let end = |metric| row.mean_at_end(|cost| cost.value(metric)).map(|mean| mean.value);
-            cells.extend([metric, auc].map(end).map(optional));
-            cells.extend(privacy_cells(privacy::spent(row)));
-            text.push_str(&csv_row(&cells));
-        }
-    }
-    Some(text)
+    let (metric, auc, all) = (&comparison.metric, &Metric::standard(AUC), series(comparison));
+    let sweep = comparison.sweep.as_ref()?;
+    let lines = sweep_lines(sweep, &all);
+    let scaling = |line: &SweepLine, row: &Series| line.scaling(row).filter(|_| sweep.varies_workers());
+    let time = |row: &Series| row.mean_at_target(|cost| cost.seconds).filter(|_| row.always_reached_target());
+    let value = |mean: Option<Mean>| optional(mean.map(|mean| mean.value));
+    let rows =
+        lines.iter().flat_map(|line| line.rows.iter().flatten().map(move |&row| (row, scaling(line, row))));
+    let mut sheet = Sheet::new(rows);
+    sheet.add("mode", |(row, _)| &row.mode.name);
+    sheet.add("label", |(row, _)| &row.label);
+    sheet.add("sweep_value", |(row, _)| optional(row.mode.sweep_value.as_ref()));
+    sheet.add("examples_per_s", |(row, _)| value(throughput(row)));
+    sheet.add("speedup", |(_, scaling)| optional(scaling.map(|scaling| scaling.speedup)));
+    sheet.add("efficiency", |(_, scaling)| optional(scaling.map(|scaling| scaling.efficiency)));
+    sheet.add("target_seconds", |(row, _)| value(time(row)));
+    sheet.add("target_is_upper_bound", |(row, _)| optional(time(row).map(|_| row.has_upper_bound())));
+    sheet.add("end_accuracy", |(row, _)| value(row.mean_at_end(|cost| cost.accuracy)));
+    sheet.add("end_loss", |(row, _)| value(row.mean_at_end(|cost| cost.loss)));
+    sheet.add("staleness_mean", |(row, _)| value(row.mean_over_completed(|run| run.staleness_mean)));
+    sheet.add("metric", |_| metric);
+    sheet.add("end_metric", |(row, _)| value(row.mean_at_end(|cost| cost.value(metric))));
+    sheet.add("end_auc", |(row, _)| value(row.mean_at_end(|cost| cost.value(auc))));
+    sheet.add("epsilon", |(row, _)| optional(privacy::spent(row).map(|spent| spent.epsilon)));
+    sheet.add("delta", |(row, _)| optional(privacy::spent(row).map(|spent| spent.delta)));
+    Some(sheet.into_text())
 }
 
-fn privacy_cells(spent: Option<PrivacySpent>) -> [String; 2] {
-    spent.map(|spent| [spent.epsilon, spent.delta].map(|value| value.to_string())).unwrap_or_default()
+/// A CSV file with one row per item, which is defined column by column.
+struct Sheet<'a, T> {
+    items: Vec<T>,
+    header: Vec<String>,
+    columns: Vec<Box<dyn Fn(T) -> String + 'a>>,
+}
+
+impl<'a, T: Copy> Sheet<'a, T> {
+    fn new(items: impl Iterator<Item = T>) -> Self {
+        Self { items: items.collect(), header: Vec::new(), columns: Vec::new() }
+    }
+
+    fn add<C: ToString>(&mut self, name: &str, cell: impl Fn(T) -> C + 'a) {
+        self.header.push(name.to_owned());
+        self.columns.push(Box::new(move |item| cell(item).to_string()));
+    }
+
+    fn into_text(self) -> String {
+        let row = |&item: &T| csv_row(&Vec::from_iter(self.columns.iter().map(|cell| cell(item))));
+        std::iter::once(csv_row(&self.header)).chain(self.items.iter().map(row)).collect()
+    }
 }
 
 fn runs<'a>(all: &'a [Series<'a>]) -> impl Iterator<Item = (&'a Series<'a>, &'a RunResult)> {
     all.iter().flat_map(|row| row.runs().iter().map(move |run| (row, run)))
 }
 
-/// The cells `label` and `sweep_value`.
-fn label_cells(row: &Series) -> [String; 2] {
-    [row.label.clone(), row.mode.sweep_value.clone().unwrap_or_default()]
+fn outcome_and_reason(outcome: &Outcome) -> (&'static str, String) {
+    match outcome {
+        Outcome::Completed => ("completed", String::new()),
+        Outcome::Diverged { reason } => ("diverged", reason.clone()),
+        Outcome::TimedOut { after_s } => ("timed_out", format!("after {after_s} s")),
+        Outcome::Failed { reason } => ("failed", reason.clone()),
+    }
+}
+
+fn at_target(run: &RunResult, field: impl Fn(&Cost) -> f64) -> String {
+    number(run.at_target.as_ref().map_or(f64::NAN, field))
+}
+
+fn at_end(run: &RunResult, field: impl Fn(&Cost) -> f64) -> String {
+    number(run.at_end.as_ref().map_or(f64::NAN, field))
 }
 
 fn optional(value: Option<impl ToString>) -> String {
     value.map(|value| value.to_string()).unwrap_or_default()
-}
-
-fn cost_cells(cost: Option<&Cost>) -> Vec<String> {
-    let Some(cost) = cost else { return vec![String::new(); COST_COLUMNS.len()] };
-    let fields = [
-        cost.seconds,
-        cost.steps,
-        cost.pushes,
-        cost.gradient_evaluations,
-        cost.payload_bytes_up,
-        cost.payload_bytes_down,
-        cost.wire_bytes_up,
-        cost.wire_bytes_down,
-        cost.accuracy,
-    ];
-    fields.map(number).to_vec()
 }
 
 /// Formats a number as the shortest text that parses back to it, or as an empty string if it is not finite.
