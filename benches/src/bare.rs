@@ -6,7 +6,6 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::Context;
-use bytes::Bytes;
 use windlass_common::ids::ServerId;
 use windlass_limit::{ExchangeTimes, PayloadSizes, measure_concurrently, resident_buffer};
 use windlass_transport::quic_config::{self, quinn};
@@ -71,54 +70,25 @@ pub fn exchange(
     exchanges: u64,
 ) -> anyhow::Result<ExchangeTimes> {
     measure_concurrently(identities.len(), exchanges, |client| {
-        let server = servers[client % servers.len()];
-        let mut client = Client::connect(server, &identities[client], payload)?;
-        Ok(move || client.exchange())
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let (mut send, mut receive) =
+            runtime.block_on(connect(servers[client % servers.len()], &identities[client]))?;
+        let (gradient, mut parameters) = (resident_buffer(payload.up), vec![0; payload.down]);
+        Ok(move || {
+            runtime.block_on(async {
+                send.write_chunk(gradient.clone()).await?;
+                Ok(receive.read_exact(&mut parameters).await?)
+            })
+        })
     })
 }
 
-/// A benchmark client with its own runtime, like a worker's.
-#[derive(Debug)]
-pub struct Client {
-    runtime: tokio::runtime::Runtime,
-    send: quinn::SendStream,
-    receive: quinn::RecvStream,
-    /// The dummy payload of every push.
-    gradient: Bytes,
-    /// The buffer that receives each reply.
-    parameters: Vec<u8>,
-    _endpoint: quinn::Endpoint,
-}
-
-impl Client {
-    /// Connects to a server that was started with the same payload sizes.
-    ///
-    /// # Errors
-    /// If the server cannot be reached.
-    pub fn connect(server: SocketAddr, identity: &Identity, payload: PayloadSizes) -> anyhow::Result<Self> {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let (endpoint, send, receive) = runtime.block_on(async {
-            let any = SocketAddr::from(([127, 0, 0, 1], 0));
-            let endpoint = quic_config::endpoint(any, identity, &Limits::default())?;
-            let name = Role::Server(ServerId(0)).dns_name();
-            let connection = endpoint.connect(server, &name)?.await?;
-            let (send, receive) = connection.open_bi().await?;
-            anyhow::Ok((endpoint, send, receive))
-        })?;
-        let (gradient, parameters) = (resident_buffer(payload.up), vec![0; payload.down]);
-        Ok(Self { runtime, send, receive, gradient, parameters, _endpoint: endpoint })
-    }
-
-    /// Sends one push and reads the reply.
-    ///
-    /// # Errors
-    /// If the connection is lost.
-    pub fn exchange(&mut self) -> anyhow::Result<()> {
-        let Self { runtime, send, receive, gradient, parameters, .. } = self;
-        runtime.block_on(async {
-            send.write_chunk(gradient.clone()).await?;
-            receive.read_exact(parameters).await?;
-            anyhow::Ok(())
-        })
-    }
+async fn connect(
+    server: SocketAddr,
+    identity: &Identity,
+) -> anyhow::Result<(quinn::SendStream, quinn::RecvStream)> {
+    let endpoint =
+        quic_config::endpoint(SocketAddr::from(([127, 0, 0, 1], 0)), identity, &Limits::default())?;
+    let connection = endpoint.connect(server, &Role::Server(ServerId(0)).dns_name())?.await?;
+    Ok(connection.open_bi().await?)
 }

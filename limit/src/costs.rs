@@ -8,7 +8,6 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use windlass_common::codec::Codec;
 use windlass_common::kernels::floats::AlignedFloats;
 use windlass_common::layout::Layout;
 use windlass_common::plan::{Mode, Plan};
@@ -47,42 +46,9 @@ pub fn measure(plan: &Plan, cores: usize) -> anyhow::Result<PushCpuCosts> {
         "cannot measure the peak throughput of {}, because each push covers many local steps",
         plan.mode
     );
-    let layout = plan.layout()?;
-    let parameters = AlignedFloats::from(&layout.initial_values(plan.seed)[..]);
-    let examples = SampleBatches::load(plan)?;
-    let (gradient_s, computed) = measure_gradient(plan, cores, &layout, &parameters, &examples)?;
-    let (apply_s, payload) = measure_codecs_and_update(plan, cores, &layout, &parameters, &computed)?;
-    let payload = without_unchanged_parameters(payload, plan, &layout, &parameters, &examples)?;
-    let wire_s = measure_wire(plan, payload)?;
-    Ok(PushCpuCosts { gradient_s, wire_s, apply_s })
-}
-
-/// Measures the CPU seconds to transfer a push and its pulled parameters in full, including bytes that a run
-/// could omit. If a codec's output size depends on the data, the size is taken from one sample gradient and
-/// its parameters.
-///
-/// # Errors
-/// The same as for [`measure`].
-pub fn dense_wire_s(plan: &Plan) -> anyhow::Result<f64> {
-    let layout = plan.layout()?;
-    let variables = || layout.variables().iter().map(|variable| variable.len());
-    let fixed =
-        |codec: Codec| variables().map(|parameters| codec.fixed_bytes(parameters)).sum::<Option<u64>>();
-    let payload = match [plan.codecs.push, plan.codecs.pull].map(fixed) {
-        [Some(up), Some(down)] => PayloadSizes { up: up as usize, down: down as usize },
-        [up, down] => {
-            let parameters = AlignedFloats::from(&layout.initial_values(plan.seed)[..]);
-            let (examples, mut sample_gradient) =
-                (SampleBatches::load(plan)?, ComputedGradient::new(plan, &layout)?);
-            GradientWorkload::new(plan, &examples)?.compute_and_encode(&parameters, &mut sample_gradient);
-            let [sent, pulled] =
-                UpdateWorkload::new(plan, &layout, &parameters, Stores::new(plan, &layout)?)?
-                    .run_once(&sample_gradient, &parameters)?;
-            let or = |fixed: Option<u64>, found| fixed.map_or(found, |bytes| bytes as usize);
-            PayloadSizes { up: or(up, sent), down: or(down, pulled) }
-        }
-    };
-    measure_wire(plan, payload)
+    let sample = SamplePush::new(plan)?;
+    let (gradient_s, apply_s) = (sample.measure_gradient(cores)?, sample.measure_codecs_and_update(cores)?);
+    Ok(PushCpuCosts { gradient_s, wire_s: measure_wire(plan, sample.payload()?)?, apply_s })
 }
 
 /// Measures the pushes per second when each worker runs all stages of a push in sequence.
@@ -95,24 +61,17 @@ pub fn dense_wire_s(plan: &Plan) -> anyhow::Result<f64> {
 /// # Errors
 /// The same as for [`measure`].
 pub fn measure_combined_throughput(plan: &Plan, cores: usize) -> anyhow::Result<f64> {
-    let layout = plan.layout()?;
-    let parameters = AlignedFloats::from(&layout.initial_values(plan.seed)[..]);
+    let sample = SamplePush::new(plan)?;
+    let SamplePush { layout, parameters, examples, .. } = &sample;
     let workers = (cores / threads(plan).get()).max(1);
-    let (examples, mut sample_gradient) = (SampleBatches::load(plan)?, ComputedGradient::new(plan, &layout)?);
-    GradientWorkload::new(plan, &examples)?.compute_and_encode(&parameters, &mut sample_gradient);
-    let [up, down] = UpdateWorkload::new(plan, &layout, &parameters, Stores::new(plan, &layout)?)?
-        .run_once(&sample_gradient, &parameters)?;
-    let payload =
-        without_unchanged_parameters(PayloadSizes { up, down }, plan, &layout, &parameters, &examples)?;
-    let server = EchoServer::start(plan, payload, workers)?;
-    let stores = Stores::new(plan, &layout)?;
+    let server = EchoServer::start(plan, sample.payload()?, workers)?;
+    let stores = Stores::new(plan, layout)?;
     let run = |repetitions| {
         measure_concurrently(workers, repetitions, |worker| {
             let (mut computing, mut computed) =
-                (GradientWorkload::new(plan, &examples)?, ComputedGradient::new(plan, &layout)?);
-            let mut applying = UpdateWorkload::new(plan, &layout, &parameters, stores.clone())?;
+                (GradientWorkload::new(plan, examples)?, ComputedGradient::new(plan, layout)?);
+            let mut applying = UpdateWorkload::new(plan, layout, parameters, stores.clone())?;
             let mut client = server.connect(worker)?;
-            let parameters = &parameters;
             Ok(move || {
                 computing.compute_and_encode(parameters, &mut computed);
                 client.exchange()?;
@@ -124,68 +83,71 @@ pub fn measure_combined_throughput(plan: &Plan, cores: usize) -> anyhow::Result<
     Ok(run(repetitions_for(probe.wall / 20))?.per_second())
 }
 
-/// Returns the CPU seconds per gradient, and one sample gradient.
-fn measure_gradient(
-    plan: &Plan,
-    cores: usize,
-    layout: &Layout,
-    parameters: &[f32],
-    examples: &SampleBatches,
-) -> anyhow::Result<(f64, ComputedGradient)> {
-    let (mut computing, mut sample_gradient) =
-        (GradientWorkload::new(plan, examples)?, ComputedGradient::new(plan, layout)?);
-    let started = Instant::now();
-    computing.compute_and_encode(parameters, &mut sample_gradient);
-    let repetitions = repetitions_for(started.elapsed());
-    let workers = (cores / threads(plan).get()).max(1);
-    let took = measure_concurrently(workers, repetitions, |_| {
-        let (mut computing, mut computed) =
-            (GradientWorkload::new(plan, examples)?, ComputedGradient::new(plan, layout)?);
-        Ok(move || {
-            computing.compute_and_encode(parameters, &mut computed);
-            Ok(())
+/// A plan's initial parameters and some of its data, with one gradient of them.
+struct SamplePush<'a> {
+    plan: &'a Plan,
+    layout: Layout,
+    parameters: AlignedFloats,
+    examples: SampleBatches,
+    gradient: ComputedGradient,
+}
+
+impl<'a> SamplePush<'a> {
+    fn new(plan: &'a Plan) -> anyhow::Result<Self> {
+        let layout = plan.layout()?;
+        let parameters = AlignedFloats::from(&layout.initial_values(plan.seed)[..]);
+        let (examples, mut gradient) = (SampleBatches::load(plan)?, ComputedGradient::new(plan, &layout)?);
+        GradientWorkload::new(plan, &examples)?.compute_and_encode(&parameters, &mut gradient);
+        Ok(Self { plan, layout, parameters, examples, gradient })
+    }
+
+    /// Returns the CPU seconds per gradient.
+    fn measure_gradient(&self, cores: usize) -> anyhow::Result<f64> {
+        let Self { plan, layout, parameters, examples, .. } = self;
+        core_seconds((cores / threads(plan).get()).max(1), || {
+            let (mut computing, mut computed) =
+                (GradientWorkload::new(plan, examples)?, ComputedGradient::new(plan, layout)?);
+            Ok(move || {
+                computing.compute_and_encode(parameters, &mut computed);
+                Ok(())
+            })
         })
-    })?;
-    Ok((took.core_seconds(), sample_gradient))
-}
+    }
 
-/// Returns the payload sizes without the unchanged parameters, which are not sent because the worker already
-/// has them.
-fn without_unchanged_parameters(
-    payload: PayloadSizes,
-    plan: &Plan,
-    layout: &Layout,
-    parameters: &[f32],
-    examples: &SampleBatches,
-) -> anyhow::Result<PayloadSizes> {
-    let (mut computing, mut took) = (GradientWorkload::new(plan, examples)?, Duration::ZERO);
-    let down = changed_pull_bytes(plan, layout, |gradient| {
-        let started = Instant::now();
-        computing.compute(parameters, gradient);
-        took = started.elapsed();
-    })?;
-    let down = down.filter(|_| !should_stream_push(plan, took));
-    Ok(PayloadSizes { down: down.unwrap_or(payload.down), ..payload })
-}
+    /// Returns the CPU seconds to encode and decode the gradient and the parameters, and to apply the update.
+    fn measure_codecs_and_update(&self, cores: usize) -> anyhow::Result<f64> {
+        let Self { plan, layout, parameters, gradient, .. } = self;
+        core_seconds(cores, || {
+            let mut applying = UpdateWorkload::new(plan, layout, parameters, Stores::new(plan, layout)?)?;
+            Ok(move || applying.run_once(gradient, parameters).map(drop))
+        })
+    }
 
-/// Returns the CPU seconds to encode and decode a gradient and the parameters and to apply the update, along
-/// with the payload sizes.
-fn measure_codecs_and_update(
-    plan: &Plan,
-    cores: usize,
-    layout: &Layout,
-    parameters: &[f32],
-    computed: &ComputedGradient,
-) -> anyhow::Result<(f64, PayloadSizes)> {
-    let mut applying = UpdateWorkload::new(plan, layout, parameters, Stores::new(plan, layout)?)?;
-    let started = Instant::now();
-    let [up, down] = applying.run_once(computed, parameters)?;
-    let repetitions = repetitions_for(started.elapsed());
-    let took = measure_concurrently(cores, repetitions, |_| {
+    /// Returns the payload sizes without the unchanged parameters, which are not sent because the worker already
+    /// has them.
+    fn payload(&self) -> anyhow::Result<PayloadSizes> {
+        let Self { plan, layout, parameters, examples, gradient } = self;
         let mut applying = UpdateWorkload::new(plan, layout, parameters, Stores::new(plan, layout)?)?;
-        Ok(move || applying.run_once(computed, parameters).map(drop))
-    })?;
-    Ok((took.core_seconds(), PayloadSizes { up, down }))
+        let [up, down] = applying.run_once(gradient, parameters)?;
+        let (mut computing, mut took) = (GradientWorkload::new(plan, examples)?, Duration::ZERO);
+        let changed = changed_pull_bytes(plan, layout, |gradient| {
+            let started = Instant::now();
+            computing.compute(parameters, gradient);
+            took = started.elapsed();
+        })?;
+        Ok(PayloadSizes { up, down: changed.filter(|_| !should_stream_push(plan, took)).unwrap_or(down) })
+    }
+}
+
+/// Returns the CPU seconds per call of an operation that runs on this many threads at once.
+fn core_seconds<E: FnMut() -> anyhow::Result<()>>(
+    threads: usize,
+    prepare: impl Fn() -> anyhow::Result<E> + Sync,
+) -> anyhow::Result<f64> {
+    let mut operation = prepare()?;
+    let started = Instant::now();
+    operation()?;
+    Ok(measure_concurrently(threads, repetitions_for(started.elapsed()), |_| prepare())?.core_seconds())
 }
 
 /// Returns the CPU seconds per exchange of this payload over the run's transport, with as many concurrent clients as

@@ -1,20 +1,17 @@
-//! Compares whole trainings with what this machine allows at most: cores / (c + q + a) steps per second.
+//! Compares whole runs with this machine's limit of cores / (c + q + a) steps per second.
 //!
-//! c is the processor time of one gradient, q that of one bare push-pull of the same bytes, and a that of the
-//! codecs and of applying one gradient. On one machine all three share the cores, so that their sum bounds
-//! the steps per second. Each of them is measured alone, with warm caches. Beside that stands the rate at
-//! which every core does all three in turn.
+//! c is the CPU time of one gradient, q that of one push-pull over the run's transport, and a that of the codecs and
+//! the update. On one machine all three share the cores, so their sum bounds the throughput. Each is measured alone,
+//! with warm caches. The benchmark also measures the throughput when every core does all three in turn.
 //!
-//! Long runs of zeros in a gradient and of unchanged values are not sent. The bound counts all bytes of a
-//! push and a pull. A second bound counts only the bytes that are sent, so that its q is lower, as it is for
-//! the cores that do all three in turn.
+//! Long runs of zeros in a gradient and of unchanged parameters are not sent, so q does not count them.
 
 use anyhow::{Context, ensure};
 use clap::Parser;
 use windlass_benches::machine::{CpuTicks, median, print_steal_since, spread};
 use windlass_benches::setting::plan;
 use windlass_benches::training::{CodecPair, Program, UNEVALUATED};
-use windlass_limit::{PushCpuCosts, dense_wire_s, measure, measure_combined_throughput};
+use windlass_limit::{measure, measure_combined_throughput};
 use windlass_worker::data::LABEL_COLUMN;
 
 /// Measures async training with one server beside cores / (c + q + a), everything in turn.
@@ -50,7 +47,7 @@ fn main() -> anyhow::Result<()> {
     let flags = Flags::parse();
     let cores = flags.cores.unwrap_or(std::thread::available_parallelism()?.get());
     let before = CpuTicks::now();
-    let mut rows: Vec<Vec<[f64; 8]>> = flags.codecs.iter().map(|_| Vec::new()).collect();
+    let mut rows: Vec<Vec<[f64; 6]>> = flags.codecs.iter().map(|_| Vec::new()).collect();
     for round in 0..flags.rounds {
         for (codecs, rows) in flags.codecs.iter().zip(&mut rows) {
             let mut plan = plan(&flags.model, flags.workers, 1)?;
@@ -59,33 +56,20 @@ fn main() -> anyhow::Result<()> {
             plan.data.path =
                 flags.program.data.to_str().context("a path of another kind than text")?.to_owned();
             plan.data.label_column = LABEL_COLUMN.into();
-            let travelling = measure(&plan, cores)?;
-            let costs = PushCpuCosts { wire_s: dense_wire_s(&plan)?, ..travelling };
+            let costs = measure(&plan, cores)?;
             let in_turn = measure_combined_throughput(&plan, cores)?;
             let (steps, launch) = train(&flags, codecs)?;
-            let [bound, travels] = [costs, travelling].map(|costs| costs.pushes_per_s(cores));
+            let bound = costs.pushes_per_s(cores);
             println!(
-                "round {round}, {codecs}: c {:.3} ms, q {:.3} ms, of what travels {:.3} ms, a {:.3} ms; bounds {bound:.0} and \
-                 {travels:.0} steps/s, in turn {in_turn:.0}; trained at {steps:.0} steps/s, {:.0}, {:.0} and {:.0} % of them; \
-                 {launch:.2} s from launch to the first step",
+                "round {round}, {codecs}: c {:.3} ms, q {:.3} ms, a {:.3} ms; bound {bound:.0} steps/s, in turn {in_turn:.0}; \
+                 trained at {steps:.0} steps/s, {:.0} and {:.0} % of them; {launch:.2} s from launch to the first step",
                 costs.gradient_s * 1e3,
                 costs.wire_s * 1e3,
-                travelling.wire_s * 1e3,
                 costs.apply_s * 1e3,
                 steps / bound * 100.0,
-                steps / travels * 100.0,
                 steps / in_turn * 100.0
             );
-            rows.push([
-                steps,
-                bound,
-                steps / bound,
-                travels,
-                steps / travels,
-                in_turn,
-                steps / in_turn,
-                launch,
-            ]);
+            rows.push([steps, bound, steps / bound, in_turn, steps / in_turn, launch]);
         }
     }
     for (codecs, rows) in flags.codecs.iter().zip(&rows) {
@@ -97,11 +81,9 @@ fn main() -> anyhow::Result<()> {
         println!("  steps/s            {}", spread(&column(0)));
         println!("  bound, steps/s     {}", spread(&column(1)));
         println!("  share of the bound {}", spread(&column(2)));
-        println!("  of what travels    {}", spread(&column(3)));
+        println!("  in turn, steps/s   {}", spread(&column(3)));
         println!("  share of that      {}", spread(&column(4)));
-        println!("  in turn, steps/s   {}", spread(&column(5)));
-        println!("  share of that      {}", spread(&column(6)));
-        println!("  launch to step, s  {}", spread(&column(7)));
+        println!("  launch to step, s  {}", spread(&column(5)));
         ensure!(median(&column(0)) > 0.0, "no training ran");
     }
     print_steal_since(before);
