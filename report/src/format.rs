@@ -114,6 +114,14 @@ pub fn table_name(name: &str) -> String {
     }
 }
 
+/// Truncates text with an ellipsis if it has more than `characters_max` characters.
+pub fn ellipsize(text: &str, characters_max: usize) -> String {
+    if text.chars().count() <= characters_max {
+        return text.to_owned();
+    }
+    text.chars().take(characters_max.saturating_sub(1)).chain(['…']).collect()
+}
+
 /// Joins items as in `a, b and c`. A long list is cut short.
 pub fn join_list(items: &[impl AsRef<str>]) -> String {
     const SHOWN_MAX: usize = 6;
@@ -201,6 +209,11 @@ fn trim_trailing_zeros(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_long_text_is_truncated() {
+        assert_eq!(["abcdef", "abcde", "abcd"].map(|text| ellipsize(text, 4)), ["abc…", "abc…", "abcd"]);
+    }
 
     #[test]
     fn numbers_are_formatted_with_units() {

@@ -34,11 +34,10 @@ pub use data::{
     Baseline, ClientContribution, Comparison, Cost, EvaluationSet, LearningCurvePoint, LearningRateChoice,
     LearningRateSearch, ModeResult, Outcome, RunResult, Setting, SettingKind, Sweep,
 };
-pub use format::with_commas;
 pub use html::{html, is_figure, svg_figures};
 pub use metric::{describe_metric, format_metric, is_accuracy_or_loss, metric_label};
 pub use sites::{SiteResult, sites_csv};
-pub use statistics::{Mean, TargetCrossing, confidence_interval, find_crossing, mean, t_quantile};
+pub use statistics::{TargetCrossing, confidence_interval, find_crossing};
 pub use terminal::terminal;
 
 /// Serializes the comparison as JSON that can be read back into a [`Comparison`].

@@ -16,18 +16,18 @@ const T_QUANTILES_95: [f64; 30] = [
 
 /// A mean over runs, with its confidence interval and sample size.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Mean {
+pub(crate) struct Mean {
     /// The mean.
-    pub value: f64,
+    pub(crate) value: f64,
     /// The half-width of the 95% confidence interval, or `None` for a single run.
-    pub half_width: Option<f64>,
+    pub(crate) half_width: Option<f64>,
     /// The number of runs in the mean.
-    pub runs: usize,
+    pub(crate) runs: usize,
 }
 
 /// Returns the mean of the finite values with its confidence interval, or `None` if there are no finite
 /// values.
-pub fn mean(values: &[f64]) -> Option<Mean> {
+pub(crate) fn mean(values: &[f64]) -> Option<Mean> {
     let finite: Vec<f64> = values.iter().copied().filter(|value| value.is_finite()).collect();
     let runs = finite.len();
     if runs == 0 {
@@ -52,7 +52,7 @@ pub fn confidence_interval(values: &[f64]) -> Option<(f64, f64)> {
 
 /// Returns the two-sided 95% quantile of Student's t distribution, which is infinite for zero degrees of
 /// freedom.
-pub fn t_quantile(degrees_of_freedom: usize) -> f64 {
+fn t_quantile(degrees_of_freedom: usize) -> f64 {
     match degrees_of_freedom {
         0 => f64::INFINITY,
         1..=30 => T_QUANTILES_95[degrees_of_freedom - 1],

@@ -1,6 +1,6 @@
 //! Describes the workers and shards of a run, from its plan, its status and its profiles.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use windlass_common::ids::{ShardId, WorkerId};
 use windlass_common::plan::Plan;
@@ -10,6 +10,7 @@ use windlass_report::live::{LiveShard, LiveSlice, LiveSpan, LiveWorker, TimeBrea
 
 use super::feed::Sample;
 use crate::ui::format::pluralize;
+use crate::ui::waits::blockers;
 
 /// About this many slices are listed, starting with the first variables.
 const SLICES_MAX: usize = 1000;
@@ -83,12 +84,7 @@ pub(super) fn workers(
     window: Option<(&Sample, &Sample)>,
 ) -> Vec<LiveWorker> {
     let waits: BTreeMap<WorkerId, &WaitReason> = status.blocked.iter().map(|b| (b.worker, &b.wait)).collect();
-    let mut waiters = BTreeMap::<WorkerId, BTreeSet<WorkerId>>::new();
-    for blocked in &status.blocked {
-        for &other in blocked.wait.workers() {
-            waiters.entry(other).or_default().insert(blocked.worker);
-        }
-    }
+    let blockers = blockers(status);
     let start_us = timeline_start(profiles);
     let worker = |worker: &WorkerStatus| {
         let profile = profile(profiles, ProfileSource::Worker(worker.worker));
@@ -117,7 +113,7 @@ pub(super) fn workers(
             idle_share: (times.pushes > 0).then(|| 1.0 - times.compute_s / times.total_s()),
             clients: Some(worker.clients),
             waits: waits.get(&worker.worker).map_or_else(String::new, |wait| describe(wait)),
-            holds_up: waiters.get(&worker.worker).map_or(0, |waiters| waiters.len() as u32),
+            holds_up: blockers.get(&worker.worker).map_or(0, |&(waiters, _)| waiters as u32),
             times,
             spans: spans.collect(),
         }

@@ -2,7 +2,7 @@
 
 use ::time::{Duration, UtcDateTime};
 pub(crate) use windlass_report::format::{
-    bytes, duration as time, percent, pluralize, table_name, with_commas,
+    bytes, duration as time, ellipsize, percent, pluralize, table_name, with_commas,
 };
 
 /// Formats a rating or its error with four decimals, or in scientific notation if that would lose its digits.

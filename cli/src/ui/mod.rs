@@ -6,6 +6,7 @@ pub(crate) mod privacy;
 pub(crate) mod progress;
 pub(crate) mod shell;
 pub(crate) mod summary;
+pub(crate) mod waits;
 pub(crate) mod warning_names;
 pub(crate) mod warnings;
 

@@ -2,9 +2,8 @@
 
 use super::axis::Axis;
 use super::canvas::{Canvas, Drawing, Figure, TextAnchor, axis_below, line, rectangle, text};
-use super::escape::ellipsize;
 use super::legend::series_color;
-use crate::format::{Unit, compact_number, format_value};
+use crate::format::{Unit, compact_number, ellipsize, format_value};
 use crate::series::{Series, missing_rows_note};
 use crate::statistics::mean;
 

@@ -2,9 +2,8 @@
 
 use super::axis::{Axis, Scale};
 use super::canvas::{Canvas, Drawing, Figure, TextAnchor, axis_below, axis_left, line, rectangle_path, text};
-use super::escape::ellipsize;
 use super::legend::{marker, marker_entry, series_color, swatch_entry};
-use crate::format::{compact_number, count_tick};
+use crate::format::{compact_number, count_tick, ellipsize};
 use crate::series::{ClientTotals, Series};
 
 /// A function that reads an update count from a client's totals.

@@ -30,23 +30,13 @@ pub(crate) fn px(value: f64) -> String {
     }
 }
 
-/// Truncates text with an ellipsis if it has more than `characters_max` characters.
-pub(crate) fn ellipsize(text: &str, characters_max: usize) -> String {
-    if text.chars().count() <= characters_max {
-        return text.to_owned();
-    }
-    text.chars().take(characters_max.saturating_sub(1)).chain(['…']).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn text_is_escaped_and_truncated() {
+    fn text_is_escaped() {
         assert_eq!(escape("<b a=\"1\" c='2'>&\u{0}"), "&lt;b a=&quot;1&quot; c=&#39;2&#39;&gt;&amp;\u{fffd}");
-        assert_eq!(ellipsize("abcdef", 4), "abc…");
-        assert_eq!(ellipsize("abcd", 4), "abcd");
     }
 
     #[test]

@@ -26,7 +26,7 @@ use crate::table::{Align, Table};
 use crate::tables::tables;
 use canvas::Figure;
 use curves::CostAxis;
-pub(crate) use escape::{ellipsize, escape, px};
+pub(crate) use escape::{escape, px};
 pub use standalone::is_figure;
 
 /// Columns with at least this drop priority are omitted in print, where a table cannot scroll.

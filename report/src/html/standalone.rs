@@ -1,9 +1,10 @@
 //! Renders a figure with its legend as an SVG file, for papers and slides.
 
 use super::canvas::{Figure, TextAnchor, WIDE, text};
-use super::escape::{ellipsize, escape, px};
+use super::escape::{escape, px};
 use super::legend::{COLOR_COUNT, LegendEntry};
 use super::{FIGURE_STYLE, STYLE, shade_css};
+use crate::format::ellipsize;
 
 const LEGEND_LINE_PX: f64 = 20.0;
 const LABEL_CHARACTERS_MAX: usize = 85;

@@ -2,10 +2,10 @@
 
 use super::axis::{Axis, Scale};
 use super::canvas::{Canvas, Drawing, Figure, TextAnchor, axis_left, line, text};
-use super::escape::{ellipsize, px};
+use super::escape::px;
 use super::legend::{dash, marker, named_line_entry, series_color, swatch_entry};
 use crate::data::{Comparison, Cost, RunResult, Sweep};
-use crate::format::{byte_tick, compact_number, count_tick};
+use crate::format::{byte_tick, compact_number, count_tick, ellipsize};
 use crate::metric::{axis_name, describe_target, metric_label, plotted, plotted_max};
 use crate::series::{Series, missing_rows_note};
 use crate::statistics::mean;

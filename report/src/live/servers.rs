@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 
 use super::data::{LiveRun, LiveSlice};
 use super::markup::{Cell, Section, color_class, filled_path, legend, table};
-use crate::format::{Unit, compact_number, table_name, with_commas};
+use crate::format::{Unit, compact_number, ellipsize, table_name, with_commas};
 use crate::html::axis::{Axis, Scale};
 use crate::html::canvas::{Canvas, Drawing, Figure, TextAnchor, axis_below, rectangle_path, text};
-use crate::html::ellipsize;
 use crate::html::legend::COLOR_COUNT;
 
 /// The maximum number of variables in the placement chart, which shows the largest ones.

@@ -5,7 +5,6 @@ mod screen;
 mod sites;
 mod table;
 mod terminal;
-mod waits;
 
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};

@@ -7,11 +7,11 @@ use windlass_common::plan::{CUSTOM_MODEL, Goal, Plan};
 use windlass_common::wire::{BlockedPull, Phase, ShardStatus, Status, WaitReason, WorkerState, WorkerStatus};
 
 use super::sites::site_table;
-use super::table::{Column, Line, Severity, table, truncate, wrap};
-use super::waits::{blockers, elapsed};
-use crate::ui::format::{bytes, percent, pluralize, table_name, time, with_commas};
+use super::table::{Column, Line, Severity, table, wrap};
+use crate::ui::format::{bytes, ellipsize, percent, pluralize, table_name, time, with_commas};
 use crate::ui::pace::Pace;
 use crate::ui::progress::{latest_checkpoint, latest_validation};
+use crate::ui::waits::{blockers, elapsed};
 
 /// A shard that has been silent for this many microseconds is listed first.
 const SHARD_SILENT_US: u64 = 3_000_000;
@@ -54,7 +54,7 @@ pub(super) fn render(status: &Status, plan: &Plan, pace: &Pace, size: Size) -> V
     lines.push(Line::default());
     lines.extend(footer);
     for line in &mut lines {
-        line.text = truncate(&line.text, width);
+        line.text = ellipsize(&line.text, width);
     }
     lines
 }
@@ -83,7 +83,7 @@ fn header(status: &Status, plan: &Plan, pace: &Pace, width: usize) -> Vec<Line> 
     };
     let title = format!("{}: {model}, {}, {processes}", plan.name, plan.mode_label());
     let gap = width.saturating_sub(phase.chars().count() + 2);
-    let title = truncate(&title, gap);
+    let title = ellipsize(&title, gap);
     let fraction = match plan.goal() {
         Goal::Rounds(_) => status.rounds as f64 / status.rounds_target.max(1) as f64,
         Goal::Examples(_) => status.examples.0 as f64 / status.examples_target.0.max(1) as f64,
@@ -323,7 +323,7 @@ impl Section {
                     describe(wait),
                     list_ids("shard", on)
                 );
-                Line::plain(truncate(&text, width))
+                Line::plain(ellipsize(&text, width))
             };
         let rows: Vec<Line> = groups.iter().map(row).collect();
         let categories = vec!["waiting".into(); rows.len()];

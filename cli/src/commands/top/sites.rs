@@ -4,10 +4,10 @@ use windlass_common::plan::{Mode, Plan};
 use windlass_common::wire::{SiteStatus, Status, WorkerStatus};
 
 use super::table::{Column, Line, Severity, table};
-use super::waits::{blockers, elapsed};
 use crate::dashboard::site_state;
 use crate::ui::format::bytes;
 use crate::ui::progress::describe_validation;
+use crate::ui::waits::{blockers, elapsed};
 
 /// Returns the heading and the rows, with the sites that need attention first, and the state of each row.
 pub(super) fn site_table(status: &Status, plan: &Plan, width: usize) -> (Vec<Line>, Vec<String>) {

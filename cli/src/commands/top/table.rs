@@ -73,14 +73,6 @@ pub(super) fn table(mut columns: Vec<Column>, severities: &[Severity], width: us
     lines
 }
 
-/// Truncates text to `width` characters, ending with an ellipsis.
-pub(super) fn truncate(text: &str, width: usize) -> String {
-    match text.chars().count() > width {
-        true => text.chars().take(width.saturating_sub(1)).chain(['…']).collect(),
-        false => text.to_owned(),
-    }
-}
-
 /// Wraps a sentence at `width` and indents the continuation lines. A longer word gets its own line.
 pub(super) fn wrap(sentence: &str, width: usize) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
@@ -130,6 +122,5 @@ mod tests {
         assert_eq!(wrap("one two three", 7), ["one two", "  three"]);
         assert_eq!(wrap("one two three", 80), ["one two three"]);
         assert_eq!(wrap("incomprehensible word", 5), ["incomprehensible", "  word"]);
-        assert_eq!([truncate("short", 5), truncate("longer", 5)], ["short", "long…"]);
     }
 }

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use windlass_common::ids::WorkerId;
 use windlass_common::wire::Status;
 
-use crate::ui::format::time;
+use super::format::time;
 
 /// For each worker that blocks others, the number of blocked workers and their longest wait in microseconds.
-pub(super) fn blockers(status: &Status) -> BTreeMap<WorkerId, (usize, u64)> {
+pub(crate) fn blockers(status: &Status) -> BTreeMap<WorkerId, (usize, u64)> {
     let mut waiters: BTreeMap<WorkerId, (BTreeSet<WorkerId>, u64)> = BTreeMap::new();
     for blocked in &status.blocked {
         for &worker in blocked.wait.workers() {
@@ -21,7 +21,7 @@ pub(super) fn blockers(status: &Status) -> BTreeMap<WorkerId, (usize, u64)> {
 }
 
 /// Formats a duration, with one decimal below 10 s.
-pub(super) fn elapsed(us: u64) -> String {
+pub(crate) fn elapsed(us: u64) -> String {
     let seconds = us as f64 / 1e6;
     if seconds < 9.95 { format!("{seconds:.1} s") } else { time(seconds) }
 }
