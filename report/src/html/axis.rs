@@ -63,6 +63,11 @@ impl Axis {
         self.high
     }
 
+    /// Returns the pixel positions of the low and the high end.
+    pub(crate) fn ends_px(&self) -> (f64, f64) {
+        (self.from_px, self.to_px)
+    }
+
     /// Returns the pixel position of a value. Values outside the axis range are not clamped.
     pub(crate) fn position_px(&self, value: f64) -> f64 {
         let fraction = match self.scale {
@@ -110,6 +115,12 @@ impl Axis {
         let multiple = [1.0, 2.0, 5.0].into_iter().find(|multiple| multiple * decade >= raw * 0.999);
         multiple.unwrap_or(10.0) * decade
     }
+}
+
+/// Returns the lowest and the highest value.
+pub(crate) fn extent(values: impl IntoIterator<Item = f64>) -> (f64, f64) {
+    let empty = (f64::INFINITY, f64::NEG_INFINITY);
+    values.into_iter().fold(empty, |(low, high), value| (low.min(value), high.max(value)))
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Draws horizontal bar charts of worker idle time and push staleness.
 
-use super::axis::Axis;
+use super::axis::{Axis, extent};
 use super::canvas::{Canvas, Drawing, Figure, TextAnchor, axis_below, line, rectangle, text};
 use super::legend::series_color;
 use crate::format::{Unit, compact_number, ellipsize, format_value};
@@ -33,8 +33,7 @@ impl Bar {
     /// Creates a bar for the mean of the finite values, if there are any.
     fn from_values(values: &[f64]) -> Option<Self> {
         let value = mean(values)?.value;
-        let finite = || values.iter().copied().filter(|value| value.is_finite());
-        let ends = (finite().fold(f64::INFINITY, f64::min), finite().fold(f64::NEG_INFINITY, f64::max));
+        let ends = extent(values.iter().copied().filter(|value| value.is_finite()));
         Some(Self { value, min_max: (values.len() > 1).then_some(ends), ..Self::default() })
     }
 }

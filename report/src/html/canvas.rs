@@ -145,29 +145,8 @@ pub(crate) fn axis_below(
         body.push_str(&line("grid", (x, top), (x, bottom)));
         body.push_str(&text(x, bottom + 17.0, TextAnchor::Middle, "", &format_tick(tick)));
     }
-    let (from, to) = (axis.position_px(axis.low()), axis.position_px(axis.high()));
+    let (from, to) = axis.ends_px();
     body.push_str(&line("axis", (from, bottom), (to, bottom)));
     body.push_str(&text((from + to) / 2.0, bottom + 37.0, TextAnchor::Middle, "name", name));
-    body
-}
-
-/// A vertical axis on the left of a drawing, with grid lines up to `right` and its name above it.
-pub(crate) fn axis_left(
-    axis: &Axis,
-    ticks: usize,
-    format_tick: fn(f64) -> String,
-    left: f64,
-    right: f64,
-    name: &str,
-) -> String {
-    let mut body = String::new();
-    for tick in axis.ticks(ticks) {
-        let y = axis.position_px(tick);
-        body.push_str(&line("grid", (left, y), (right, y)));
-        body.push_str(&text(left - 6.0, y + 4.0, TextAnchor::End, "", &format_tick(tick)));
-    }
-    let (from, to) = (axis.position_px(axis.low()), axis.position_px(axis.high()));
-    body.push_str(&line("axis", (left, from), (left, to)));
-    body.push_str(&text(2.0, from.min(to) - 10.0, TextAnchor::Start, "name", name));
     body
 }

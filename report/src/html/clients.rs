@@ -1,8 +1,9 @@
 //! Draws the update outcomes and the accuracy of each client in federated modes.
 
-use super::axis::{Axis, Scale};
-use super::canvas::{Canvas, Drawing, Figure, TextAnchor, axis_below, axis_left, line, rectangle_path, text};
+use super::axis::{Axis, Scale, extent};
+use super::canvas::{Canvas, Drawing, Figure, TextAnchor, line, rectangle_path, text};
 use super::legend::{marker, marker_entry, series_color, swatch_entry};
+use super::plot::{Plot, YAxis};
 use crate::format::{compact_number, count_tick, ellipsize};
 use crate::series::{ClientTotals, Series};
 
@@ -121,31 +122,20 @@ pub(crate) fn accuracy_figure(all: &[Series]) -> Option<Figure> {
 }
 
 fn draw_dots(canvas: &Canvas, rows: &[(&Series, Vec<f64>)]) -> Drawing {
-    let (left, right, top) = (canvas.wide_or_narrow(46.0, 38.0), canvas.width - 16.0, 32.0);
-    let bottom = top + canvas.wide_or_narrow(280.0, 230.0);
-    let values = || rows.iter().flat_map(|(_, values)| values.iter().copied());
-    let (low, high) = (values().fold(f64::INFINITY, f64::min), values().fold(f64::NEG_INFINITY, f64::max));
+    let range = extent(rows.iter().flat_map(|(_, values)| values).copied());
+    let y_axis =
+        YAxis { name: "held-out accuracy (%)", range, max: Some(100.0), format_tick: compact_number };
     let count = rows.iter().map(|(_, values)| values.len()).max().unwrap_or(1);
-    let y = Axis::with_round_bounds(low, high, canvas.wide_or_narrow(7, 5), bottom - 4.0, top)
-        .at_most(Some(100.0));
-    let x = Axis::new(Scale::Linear, 0.0, count as f64 + 1.0, left, right);
-    let mut body =
-        axis_left(&y, canvas.wide_or_narrow(7, 5), compact_number, left, right, "held-out accuracy (%)");
-    body.push_str(&axis_below(
-        &x,
-        canvas.wide_or_narrow(8, 4),
-        compact_number,
-        top,
-        bottom,
-        "clients, sorted by accuracy",
-    ));
-    let radius = canvas.wide_or_narrow(3.0, 2.2);
+    let (height_px, radius) = canvas.wide_or_narrow((280.0, 3.0), (230.0, 2.2));
+    let mut plot = Plot::new(canvas, height_px, Scale::Linear, (0.0, count as f64 + 1.0), &y_axis);
+    plot.draw_x_axis("clients, sorted by accuracy", canvas.wide_or_narrow(8, 4), compact_number);
     for (row, values) in rows {
-        body.push_str(&format!("<g class=\"{} dots\">\n", series_color(row)));
+        plot.body += &format!("<g class=\"{} dots\">\n", series_color(row));
         for (rank, value) in values.iter().enumerate() {
-            body.push_str(&marker(row, x.position_px(rank as f64 + 1.0), y.position_px(*value), radius));
+            let (x, y) = plot.position_px((rank as f64 + 1.0, *value));
+            plot.body += &marker(row, x, y, radius);
         }
-        body.push_str("\n</g>\n");
+        plot.body += "\n</g>\n";
     }
-    Drawing { height: bottom + 46.0, body }
+    plot.finish()
 }

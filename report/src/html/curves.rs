@@ -2,10 +2,11 @@
 
 use windlass_common::metric::{ACCURACY, Direction, LOG_LOSS, LOSS, Metric};
 
-use super::axis::{Axis, Scale};
-use super::canvas::{Canvas, Drawing, Figure, TextAnchor, axis_below, axis_left, line, text};
+use super::axis::{Axis, Scale, extent};
+use super::canvas::{Canvas, Drawing, Figure, TextAnchor, line, text};
 use super::escape::px;
 use super::legend::{LegendEntry, dash, line_entry, marker, series_color, swatch_entry};
+use super::plot::{Plot, YAxis};
 use crate::data::{Comparison, Cost, LearningCurvePoint, Outcome};
 use crate::format::{byte_tick, compact_number, count_tick};
 use crate::metric::{axis_name, describe_target, format_metric, metric_label, plotted};
@@ -93,7 +94,7 @@ pub(crate) fn learning_curve_figure(
     if lines.iter().all(|lines| lines.runs.iter().all(|(curve, _)| curve.is_empty())) {
         return None;
     }
-    let (against, name, reading) = cost_axis.labels();
+    let (against, _, reading) = cost_axis.labels();
     let subject = match metric.name.as_str() {
         ACCURACY => "Accuracy",
         LOSS => "Loss",
@@ -138,7 +139,7 @@ pub(crate) fn learning_curve_figure(
         "there are no evaluations"
     };
     caption.push_str(&missing_rows_note(reason, lines.iter().filter(is_empty).map(|lines| lines.series)));
-    let draw = |canvas: &Canvas| draw_curves(canvas, comparison, &lines, cost_axis, name, ends);
+    let draw = |canvas: &Canvas| draw_curves(canvas, comparison, &lines, cost_axis, ends);
     Some(Figure::new(&title, legend, caption, draw))
 }
 
@@ -201,132 +202,79 @@ fn draw_curves(
     comparison: &Comparison,
     lines: &[SeriesCurves],
     cost_axis: CostAxis,
-    name: &str,
     (low, high): (f64, f64),
 ) -> Drawing {
-    let has_labels = shown_target(comparison).is_some() || !comparison.baselines.is_empty();
-    // Percentages have the shortest tick labels.
-    let metric = comparison.shown_metric();
-    let (left, top) =
-        (canvas.wide_or_narrow(46.0, 38.0) + if metric.name == ACCURACY { 0.0 } else { 16.0 }, 32.0);
-    let right = canvas.width
-        - if has_labels { canvas.wide_or_narrow(150.0, 24.0) } else { canvas.wide_or_narrow(26.0, 24.0) };
-    let bottom = top + canvas.wide_or_narrow(310.0, 240.0);
-    let all: Vec<(f64, f64)> =
-        lines.iter().flat_map(|lines| &lines.runs).flat_map(|(curve, _)| curve.iter().copied()).collect();
-    let ends = |values: &mut dyn Iterator<Item = f64>| {
-        values
-            .fold((f64::INFINITY, f64::NEG_INFINITY), |(low, high), value| (low.min(value), high.max(value)))
-    };
-    let (x_low, x_high) = ends(&mut all.iter().map(|at| at.0));
+    let points = || lines.iter().flat_map(|lines| &lines.runs).flat_map(|(curve, _)| curve);
+    let (x_low, x_high) = extent(points().map(|at| at.0));
     let x_low = match cost_axis.scale() {
         Scale::Linear => x_low.min(0.0),
         // A log scale has no natural origin, so start near the first visible point and waste no space on
         // points outside the vertical range.
         Scale::Log => {
-            ends(&mut all.iter().filter(|at| (low..=high).contains(&at.1)).map(|at| at.0 * 0.8)).0.max(x_low)
+            extent(points().filter(|at| (low..=high).contains(&at.1)).map(|at| at.0 * 0.8)).0.max(x_low)
         }
     };
-    let x = Axis::new(cost_axis.scale(), x_low, x_high, left, right);
-    let y_name = axis_name(&metric, comparison.evaluated_on.label());
-    let y = Axis::with_round_bounds(low, high, canvas.wide_or_narrow(8, 6), bottom, top);
-    let mut body = axis_left(&y, canvas.wide_or_narrow(8, 6), compact_number, left, right, &y_name);
-    body.push_str(&axis_below(
-        &x,
-        canvas.wide_or_narrow(7, 4),
-        cost_axis.tick_formatter(),
-        top,
-        bottom,
-        name,
-    ));
-    let labels = draw_reference_lines(canvas, comparison, &y, (left, right), &mut body);
+    let has_labels = shown_target(comparison).is_some() || !comparison.baselines.is_empty();
+    let labels_px = if has_labels { canvas.wide_or_narrow(122.0, 0.0) } else { 0.0 };
+    let canvas = &Canvas { width: canvas.width - labels_px, ..*canvas };
+    let name = &axis_name(&comparison.shown_metric(), comparison.evaluated_on.label());
+    let y_axis = YAxis { name, range: (low, high), max: None, format_tick: compact_number };
+    let height_px = canvas.wide_or_narrow(310.0, 240.0);
+    let mut plot = Plot::new(canvas, height_px, cost_axis.scale(), (x_low, x_high), &y_axis);
+    plot.draw_x_axis(cost_axis.labels().1, canvas.wide_or_narrow(7, 4), cost_axis.tick_formatter());
+    draw_reference_lines(&mut plot, canvas, comparison);
     // A nested SVG element clips everything outside the axes.
-    let (width, height) = (right - left, bottom - top);
-    body.push_str(&format!(
-        "<svg x=\"{0}\" y=\"{1}\" width=\"{2}\" height=\"{3}\" viewBox=\"{0} {1} {2} {3}\">\n",
-        px(left),
-        px(top),
-        px(width),
-        px(height)
-    ));
+    let ((left, right), (_, top)) = (plot.x.ends_px(), plot.y.ends_px());
+    let [x, y, width, height] = [left, top, right - left, height_px].map(px);
+    plot.body += &format!(
+        "<svg x=\"{x}\" y=\"{y}\" width=\"{width}\" height=\"{height}\" viewBox=\"{x} {y} {width} {height}\">\n"
+    );
     if cost_axis == CostAxis::GradientEvaluations {
-        body.push_str(&baseline_curves(comparison, &x, &y));
+        draw_baseline_curves(&mut plot, comparison);
     }
     for one in lines {
-        body.push_str(&format!("<g class=\"{}\">\n", series_color(one.series)));
-        for (curve, completed) in &one.runs {
-            body.push_str(&path("run", "", curve, &x, &y));
-            if let (false, Some(last)) = (completed, curve.last()) {
-                let (at_x, at_y) = (
-                    x.position_px(last.0).min(right - 5.0),
-                    y.position_px(last.1).clamp(top + 5.0, bottom - 5.0),
-                );
-                body.push_str(&format!(
-                    "<path class=\"cross\" d=\"M{} {}l9 9m0 -9l-9 9\"/>\n",
-                    px(at_x - 4.5),
-                    px(at_y - 4.5)
-                ));
-            }
-        }
-        body.push_str("</g>\n");
+        draw_runs(&mut plot, one);
     }
-    for (i, one) in lines.iter().enumerate() {
-        body.push_str(&format!("<g class=\"{}\">\n", series_color(one.series)));
-        body.push_str(&path("mean", &dash(one.series), &one.mean, &x, &y));
-        body.push_str(&markers(one, i, &x, &y, (left, width)));
-        body.push_str("</g>\n");
+    for one in lines {
+        draw_mean(&mut plot, one);
     }
-    body.push_str("</svg>\n");
-    body.push_str(&labels);
-    Drawing { height: bottom + 46.0, body }
+    plot.body += "</svg>\n";
+    plot.finish()
 }
 
-fn path(class: &str, attributes: &str, curve: &[(f64, f64)], x: &Axis, y: &Axis) -> String {
-    if curve.len() < 2 {
-        // A single evaluation is a dot.
-        let dot = |at: &(f64, f64)| {
-            format!(
-                "<circle class=\"fill\" cx=\"{}\" cy=\"{}\" r=\"2.5\"/>\n",
-                px(x.position_px(at.0)),
-                px(y.position_px(at.1))
-            )
-        };
-        return curve.iter().map(dot).collect();
-    }
-    let mut data = String::new();
-    let mut last = (f64::NEG_INFINITY, f64::NEG_INFINITY);
-    for (i, at) in curve.iter().enumerate() {
-        let place = (x.position_px(at.0), y.position_px(at.1));
-        // Skip points within a pixel of the previous one. They are invisible and would only increase the file
-        // size.
-        if i + 1 < curve.len() && (place.0 - last.0).abs() < 1.0 && (place.1 - last.1).abs() < 1.0 {
-            continue;
-        }
-        data.push_str(&format!("{}{} {}", if data.is_empty() { "M" } else { "L" }, px(place.0), px(place.1)));
-        last = place;
-    }
-    format!("<path class=\"{class}\"{attributes} d=\"{data}\"/>\n")
-}
-
-/// Draws three markers along the mean curve, staggered by row so that they do not overlap.
-fn markers(one: &SeriesCurves, row: usize, x: &Axis, y: &Axis, (left, width): (f64, f64)) -> String {
-    let mut text = String::new();
-    let mut last = None;
-    for third in 0..3 {
-        let wanted = left + width * (0.10 + 0.3 * third as f64 + 0.022 * (row % 12) as f64);
-        let distance = |at: &&(f64, f64)| (x.position_px(at.0) - wanted).abs();
-        let nearest = one.mean.iter().min_by(|a, b| distance(a).total_cmp(&distance(b)));
-        let Some(nearest) = nearest else { break };
-        if last != Some(*nearest) {
-            text.push_str(&marker(one.series, x.position_px(nearest.0), y.position_px(nearest.1), 4.0));
-            last = Some(*nearest);
+/// Draws each run of a row, with a cross at its end if it did not complete.
+fn draw_runs(plot: &mut Plot, one: &SeriesCurves) {
+    let ((_, right), (bottom, top)) = (plot.x.ends_px(), plot.y.ends_px());
+    plot.body += &format!("<g class=\"{}\">\n", series_color(one.series));
+    for (curve, completed) in &one.runs {
+        plot.draw_line("run", "", curve);
+        if let (false, Some(&last)) = (completed, curve.last()) {
+            let (x, y) = plot.position_px(last);
+            let (x, y) = (x.min(right - 5.0), y.clamp(top + 5.0, bottom - 5.0));
+            plot.body +=
+                &format!("<path class=\"cross\" d=\"M{} {}l9 9m0 -9l-9 9\"/>\n", px(x - 4.5), px(y - 4.5));
         }
     }
-    text + "\n"
+    plot.body += "</g>\n";
 }
 
-fn baseline_curves(comparison: &Comparison, x: &Axis, y: &Axis) -> String {
-    let mut text = String::new();
+/// Draws the mean curve with three markers, staggered by row so that they do not overlap.
+fn draw_mean(plot: &mut Plot, SeriesCurves { series, mean, .. }: &SeriesCurves) {
+    plot.body += &format!("<g class=\"{}\">\n", series_color(series));
+    plot.draw_line("mean", &dash(series), mean);
+    let (left, right) = plot.x.ends_px();
+    let nearest = |fraction: f64| {
+        let wanted = left + (right - left) * (fraction + 0.022 * (series.index % 12) as f64);
+        let places = mean.iter().map(|&point| plot.position_px(point));
+        places.min_by(|a, b| (a.0 - wanted).abs().total_cmp(&(b.0 - wanted).abs()))
+    };
+    let mut places: Vec<_> = [0.1, 0.4, 0.7].into_iter().filter_map(nearest).collect();
+    places.dedup();
+    plot.body.extend(places.into_iter().map(|(x, y)| marker(series, x, y, 4.0)));
+    plot.body += "\n</g>\n";
+}
+
+fn draw_baseline_curves(plot: &mut Plot, comparison: &Comparison) {
     for baseline in &comparison.baselines {
         let coordinates = baseline
             .metric_curve
@@ -334,21 +282,14 @@ fn baseline_curves(comparison: &Comparison, x: &Axis, y: &Axis) -> String {
             .map(|&(examples, value)| (examples as f64, plotted(&comparison.metric, value)));
         let curve: Curve = coordinates.filter(|at| at.1.is_finite()).collect();
         if curve.len() > 1 {
-            text.push_str(&path("baseline", "", &curve, x, y));
+            plot.draw_line("baseline", "", &curve);
         }
     }
-    text
 }
 
-/// Draws the target and the baselines into `body`, and returns their labels, which go to the right of the
-/// plot.
-fn draw_reference_lines(
-    canvas: &Canvas,
-    comparison: &Comparison,
-    y: &Axis,
-    (left, right): (f64, f64),
-    body: &mut String,
-) -> String {
+/// Draws the target and the baselines, with their labels to the right of the plot.
+fn draw_reference_lines(Plot { x, y, body }: &mut Plot, canvas: &Canvas, comparison: &Comparison) {
+    let (left, right) = x.ends_px();
     let mut labels: Vec<(f64, f64, &str, Vec<String>)> = Vec::new();
     let metric = &comparison.metric;
     let mut add = |value: f64, letter: String, name: String, class: &'static str| {
@@ -382,17 +323,15 @@ fn draw_reference_lines(
     }
     labels.sort_by(|a, b| a.0.total_cmp(&b.0));
     separate_labels(&mut labels, y);
-    let mut svg = String::new();
     for (value_at, middle, class, words) in labels {
         let begin = middle - (words.len() as f64 - 1.0) * LINE_HEIGHT_PX / 2.0;
-        svg.push_str(&line("leader", (right, value_at), (right + canvas.wide_or_narrow(9.0, 5.0), middle)));
+        body.push_str(&line("leader", (right, value_at), (right + canvas.wide_or_narrow(9.0, 5.0), middle)));
         for (i, words) in words.iter().enumerate() {
             let class = if class == "target" { "" } else { "soft" };
             let at = (right + canvas.wide_or_narrow(12.0, 7.0), begin + i as f64 * LINE_HEIGHT_PX + 4.0);
-            svg.push_str(&text(at.0, at.1, TextAnchor::Start, class, words));
+            body.push_str(&text(at.0, at.1, TextAnchor::Start, class, words));
         }
     }
-    svg
 }
 
 const LINE_HEIGHT_PX: f64 = 15.0;

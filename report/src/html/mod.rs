@@ -12,6 +12,7 @@ mod curves;
 mod escape;
 pub(crate) mod heatmap;
 pub(crate) mod legend;
+pub(crate) mod plot;
 mod standalone;
 mod sweeps;
 

@@ -1,9 +1,9 @@
 //! Draws the results of a sweep over its values, with one line per mode.
 
-use super::axis::{Axis, Scale};
-use super::canvas::{Canvas, Drawing, Figure, TextAnchor, axis_left, line, text};
-use super::escape::px;
+use super::axis::{Axis, Scale, extent};
+use super::canvas::{Canvas, Drawing, Figure, TextAnchor, line, text};
 use super::legend::{dash, marker, named_line_entry, series_color, swatch_entry};
+use super::plot::{Plot, YAxis};
 use crate::data::{Comparison, Cost, RunResult, Sweep};
 use crate::format::{byte_tick, compact_number, count_tick, ellipsize};
 use crate::metric::{axis_name, describe_target, metric_label, plotted, plotted_max};
@@ -140,8 +140,7 @@ struct SweepPoint {
 fn sweep_point(line: &SweepLine, row: &Series, quantity: &PlottedMetric) -> Option<SweepPoint> {
     let values = (quantity.values)(line, row);
     let mean = mean(&values).filter(|mean| mean.runs == values.len())?.value;
-    let (low, high) =
-        values.iter().fold((mean, mean), |(low, high), &value| (low.min(value), high.max(value)));
+    let (low, high) = extent(values);
     Some(SweepPoint { mean, low, high, is_upper_bound: quantity.is_cost_to_target && row.has_upper_bound() })
 }
 
@@ -173,75 +172,56 @@ fn draw_sweep(
     marks: &[Vec<Option<SweepPoint>>],
     quantity: &PlottedMetric,
 ) -> Drawing {
-    let (left, right, top) = (canvas.wide_or_narrow(62.0, 54.0), canvas.width - 16.0, 32.0);
-    let bottom = top + canvas.wide_or_narrow(290.0, 230.0);
     let ends = marks.iter().flatten().flatten().flat_map(|mark| [mark.low, mark.high]);
-    let ends = ends.chain(quantity.ideal.iter().copied()).chain(quantity.starts_at_zero.then_some(0.0));
-    let (low, high) =
-        ends.fold((f64::INFINITY, f64::NEG_INFINITY), |(low, high), y| (low.min(y), high.max(y)));
-    let y = Axis::with_round_bounds(low, high, canvas.wide_or_narrow(7, 5), bottom, top)
-        .at_most(quantity.max.filter(|&max| high <= max));
-    let x = Axis::new(Scale::Linear, -0.5, sweep.values.len() as f64 - 0.5, left, right);
-    let mut body =
-        axis_left(&y, canvas.wide_or_narrow(7, 5), quantity.format_tick, left, right, &quantity.axis_name);
-    body.push_str(&line("axis", (left, bottom), (right, bottom)));
-    body.push_str(&value_labels(canvas, sweep, &x, bottom));
-    body.push_str(&path("baseline", "", quantity.ideal.iter().map(|&ideal| Some(ideal)), &x, &y));
+    let range =
+        extent(ends.chain(quantity.ideal.iter().copied()).chain(quantity.starts_at_zero.then_some(0.0)));
+    let max = quantity.max.filter(|&max| range.1 <= max);
+    let y_axis = YAxis { name: &quantity.axis_name, range, max, format_tick: quantity.format_tick };
+    let indices = (-0.5, sweep.values.len() as f64 - 0.5);
+    let mut plot = Plot::new(canvas, canvas.wide_or_narrow(280.0, 230.0), Scale::Linear, indices, &y_axis);
+    plot.body += &value_axis(canvas, sweep, &plot.x, plot.y.ends_px().0);
+    draw_with_gaps(&mut plot, "baseline", "", quantity.ideal.iter().copied().map(Some));
     for (mode, marks) in lines.iter().zip(marks) {
-        body.push_str(&format!("<g class=\"{}\">\n", series_color(mode.first_row)));
-        body.push_str(&path(
+        plot.body += &format!("<g class=\"{}\">\n", series_color(mode.first_row));
+        draw_with_gaps(
+            &mut plot,
             "mean",
             &dash(mode.first_row),
             marks.iter().map(|mark| Some((*mark)?.mean)),
-            &x,
-            &y,
-        ));
+        );
         for (index, mark) in marks.iter().enumerate().filter_map(|(index, mark)| Some((index, (*mark)?))) {
-            let (at_x, at_y) = (x.position_px(index as f64), y.position_px(mark.mean));
-            body.push_str(&line("cross", (at_x, y.position_px(mark.low)), (at_x, y.position_px(mark.high))));
-            body.push_str(&marker(mode.first_row, at_x, at_y, 4.5));
+            let [low, (x, y), high] =
+                [mark.low, mark.mean, mark.high].map(|value| plot.position_px((index as f64, value)));
+            plot.body += &line("cross", low, high);
+            plot.body += &marker(mode.first_row, x, y, 4.5);
             if mark.is_upper_bound {
-                body.push_str(&text(at_x - 8.0, at_y + 4.0, TextAnchor::End, "halo", "≤"));
+                plot.body += &text(x - 8.0, y + 4.0, TextAnchor::End, "halo", "≤");
             }
         }
-        body.push_str("</g>\n");
+        plot.body += "</g>\n";
     }
-    Drawing { height: bottom + 46.0, body }
+    plot.finish()
 }
 
-/// Draws the sweep values below the axis. If they do not all fit, only every nth is shown.
-fn value_labels(canvas: &Canvas, sweep: &Sweep, x: &Axis, bottom: f64) -> String {
+/// Draws an axis with the sweep values. If they do not all fit, only every nth is shown.
+fn value_axis(canvas: &Canvas, sweep: &Sweep, x: &Axis, bottom: f64) -> String {
     const CHARACTERS_MIN: usize = 6;
     let characters_per_value = (x.position_px(1.0) - x.position_px(0.0)) / canvas.character_width;
     let longest = sweep.values.iter().map(|value| value.chars().count()).max().unwrap_or(1);
     let stride = ((longest.min(CHARACTERS_MIN) + 1) as f64 / characters_per_value).ceil().max(1.0);
-    let mut labels = String::new();
+    let (left, right) = x.ends_px();
+    let mut body = line("axis", (left, bottom), (right, bottom));
     for (index, value) in sweep.values.iter().enumerate().step_by(stride as usize) {
         let value = ellipsize(value, (characters_per_value * stride) as usize);
-        labels.push_str(&text(x.position_px(index as f64), bottom + 17.0, TextAnchor::Middle, "", &value));
+        body.push_str(&text(x.position_px(index as f64), bottom + 17.0, TextAnchor::Middle, "", &value));
     }
-    let middle = (x.position_px(x.low()) + x.position_px(x.high())) / 2.0;
-    labels + &text(middle, bottom + 37.0, TextAnchor::Middle, "name", &sweep.flag)
+    body + &text(f64::midpoint(left, right), bottom + 37.0, TextAnchor::Middle, "name", &sweep.flag)
 }
 
 /// Draws a line through one point per sweep value, leaving a gap where a point is missing.
-fn path(
-    class: &str,
-    attributes: &str,
-    heights: impl Iterator<Item = Option<f64>>,
-    x: &Axis,
-    y: &Axis,
-) -> String {
-    let (mut data, mut command) = (String::new(), 'M');
-    for (index, height) in heights.enumerate() {
-        if let Some(height) = height {
-            data.push_str(&format!(
-                "{command}{} {}",
-                px(x.position_px(index as f64)),
-                px(y.position_px(height))
-            ));
-        }
-        command = if height.is_some() { 'L' } else { 'M' };
+fn draw_with_gaps(plot: &mut Plot, class: &str, attributes: &str, values: impl Iterator<Item = Option<f64>>) {
+    let points = Vec::from_iter(values.enumerate().filter_map(|(index, value)| Some((index as f64, value?))));
+    for part in points.chunk_by(|a, b| b.0 == a.0 + 1.0).filter(|part| part.len() > 1) {
+        plot.draw_line(class, attributes, part);
     }
-    if data.is_empty() { data } else { format!("<path class=\"{class}\"{attributes} d=\"{data}\"/>\n") }
 }

@@ -3,8 +3,9 @@
 use super::data::TimeBreakdown;
 use super::markup::{TooltipSeries, filled_path, legend, plot_area, with_tooltips};
 use crate::format::{Unit, count_tick, format_value, time_unit};
-use crate::html::axis::{Axis, Scale};
-use crate::html::canvas::{Canvas, Drawing, Figure, TextAnchor, axis_left, rectangle_path, text};
+use crate::html::axis::Scale;
+use crate::html::canvas::{Canvas, Drawing, Figure, TextAnchor, rectangle_path, text};
+use crate::html::plot::{Plot, YAxis};
 
 /// One segment of a stacked bar: its CSS color class, its name, and a function that returns its seconds.
 pub(super) type StackSegment = (&'static str, &'static str, fn(&TimeBreakdown) -> f64);
@@ -52,13 +53,13 @@ impl StackedBarChart<'_> {
     }
 
     fn draw(&self, canvas: &Canvas, columns: &[(u64, Vec<f64>)]) -> Drawing {
-        let (left, right, top, bottom) =
-            (canvas.wide_or_narrow(56.0, 44.0), canvas.width - 24.0, 32.0, 212.0);
         let longest = columns.iter().map(|(_, seconds)| seconds.iter().sum()).fold(0.0, f64::max);
         let (unit_s, unit) = time_unit(longest);
-        let x = Axis::new(Scale::Linear, 0.0, columns.len() as f64, left, right);
-        let y = Axis::with_round_bounds(0.0, longest / unit_s, 5, bottom, top);
-        let mut body = axis_left(&y, 5, count_tick, left, right, unit.trim());
+        let y_axis =
+            YAxis { name: unit.trim(), range: (0.0, longest / unit_s), max: None, format_tick: count_tick };
+        let Plot { x, y, mut body } =
+            Plot::new(canvas, 180.0, Scale::Linear, (0.0, columns.len() as f64), &y_axis);
+        let ((left, right), (bottom, top)) = (x.ends_px(), y.ends_px());
         let width = (0.8 * (x.position_px(1.0) - left)).min(48.0);
         let mut paths = vec![String::new(); self.segments.len()];
         for (i, (number, seconds)) in columns.iter().enumerate() {

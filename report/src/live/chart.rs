@@ -4,9 +4,10 @@ use super::data::EventMarker;
 use super::markup::{TooltipSeries, note, plot_area, with_tooltips};
 use super::view::{View, XAxis};
 use crate::format::{compact_number, count_tick};
-use crate::html::axis::{Axis, Scale};
-use crate::html::canvas::{Canvas, Drawing, Figure, axis_below, axis_left, line};
+use crate::html::axis::{Scale, extent};
+use crate::html::canvas::{Canvas, Drawing, Figure, line};
 use crate::html::legend::{LegendEntry, nth_dash, swatch_entry};
+use crate::html::plot::{Plot, YAxis};
 use crate::html::{escape, px};
 
 /// The maximum number of points drawn per line. `CHART_POINTS_MAX` limits the total over all lines. Beyond
@@ -59,13 +60,10 @@ impl LineChart<'_> {
     }
 
     fn draw(&self, canvas: &Canvas, lines: &[ChartLine]) -> Drawing {
-        let ends = |part: fn(&(f64, f64)) -> f64| {
-            let values = lines.iter().flat_map(|line| &line.points).map(part);
-            values.fold((f64::INFINITY, f64::NEG_INFINITY), |(low, high), v| (low.min(v), high.max(v)))
-        };
-        let ((_, x_high), (y_low, y_high)) = (ends(|at| at.0), ends(|at| at.1));
+        let points = || lines.iter().flat_map(|line| &line.points);
+        let (y_low, y_high) = extent(points().map(|at| at.1));
         // A script may report a metric on another scale.
-        let y_max = self.y_max.filter(|&max| y_high <= max);
+        let max = self.y_max.filter(|&max| y_high <= max);
         // For a constant line, start the vertical axis at 0.
         let is_flat = y_low >= 0.0 && y_high - y_low <= 1e-4 * y_high;
         let (y_low, y_high) =
@@ -74,33 +72,25 @@ impl LineChart<'_> {
         let marks =
             self.marks.iter().filter_map(|mark| Some((self.view.x_axis.value_at(mark.position)?, mark)));
         let marks = marks.filter(|(at, _)| self.view.contains(*at));
-        let x_high = marks.clone().fold(x_high, |high, (at, _)| high.max(at));
-        let (left, right) = (canvas.wide_or_narrow(66.0, 58.0), canvas.width - 28.0);
-        let (top, bottom) = (32.0, 32.0 + canvas.wide_or_narrow(190.0, 160.0));
-        let x = Axis::new(
-            Scale::Linear,
-            self.view.from.unwrap_or(0.0),
-            self.view.to.unwrap_or(x_high),
-            left,
-            right,
-        );
-        let y = Axis::with_round_bounds(y_low, y_high, 5, bottom, top).at_most(y_max);
-        let mut body = axis_left(&y, 5, count_tick, left, right, self.y_label);
+        let (_, x_high) = extent(points().map(|at| at.0).chain(marks.clone().map(|(at, _)| at)));
+        let x_range = (self.view.from.unwrap_or(0.0), self.view.to.unwrap_or(x_high));
+        let y_axis = YAxis { name: self.y_label, range: (y_low, y_high), max, format_tick: count_tick };
+        let mut plot =
+            Plot::new(canvas, canvas.wide_or_narrow(190.0, 160.0), Scale::Linear, x_range, &y_axis);
+        let (x, (bottom, top)) = (plot.x, plot.y.ends_px());
         let mut x_ticks = canvas.wide_or_narrow(7, 4);
         if self.view.x_axis == XAxis::Round {
             // No tick falls between two rounds.
             x_ticks = usize::min(x_ticks, (x.high() - x.low()) as usize);
         }
-        body += &axis_below(&x, x_ticks, self.x_axis.1, top, bottom, self.x_axis.0);
-        body += &plot_area(&x, top, bottom);
-        for (i, one) in lines.iter().enumerate().filter(|(_, one)| !one.points.is_empty()) {
-            let places: Vec<_> =
-                one.points.iter().map(|at| (px(x.position_px(at.0)), px(y.position_px(at.1)))).collect();
-            let path = places.iter().map(|(x, y)| format!("{x} {y}")).collect::<Vec<_>>().join("L");
-            let (name, stroke, (x, y)) =
-                (escape(&one.name), stroke(lines, i, &path), &places[places.len() - 1]);
-            let end = format!("<circle class=\"fill {}\" cx=\"{x}\" cy=\"{y}\" r=\"3\"/>", one.color);
-            body += &format!("<g data-of=\"{name}\">{stroke}{end}</g>");
+        plot.draw_x_axis(self.x_axis.0, x_ticks, self.x_axis.1);
+        plot.body += &plot_area(&x, top, bottom);
+        for (i, one) in lines.iter().enumerate() {
+            let Some(&last) = one.points.last() else { continue };
+            plot.body += &format!("<g class=\"{}\" data-of=\"{}\">", one.color, escape(&one.name));
+            plot.draw_line("mean", &dash(lines, i), &one.points);
+            plot.draw_dot(last);
+            plot.body += "</g>";
         }
         // If markers of the same kind overlap, as when all workers join together, draw only the first.
         let mut marks: Vec<_> = marks.map(|(at, mark)| (x.position_px(at), mark)).collect();
@@ -112,9 +102,9 @@ impl LineChart<'_> {
                 ["checkpoint", "membership", "failure"].iter().take_while(|other| *other != kind).count();
             let y = top + 9.0 * row as f64;
             let dot = format!("<circle class=\"fill\" cx=\"{at}\" cy=\"{y}\" r=\"4\"/>");
-            body += &format!("<g class=\"{kind}\"><title>{what}</title>{rule}{dot}</g>");
+            plot.body += &format!("<g class=\"{kind}\"><title>{what}</title>{rule}{dot}</g>");
         }
-        Drawing { height: bottom + 46.0, body }
+        plot.finish()
     }
 
     fn readout(&self, line: &ChartLine) -> TooltipSeries {
@@ -135,13 +125,12 @@ fn downsample(points: &[(f64, f64)], points_max: usize) -> Vec<(f64, f64)> {
     points.chunks(points.len().div_ceil(points_max).max(1)).map(mean).collect()
 }
 
-/// Returns an SVG path with the color and dash pattern of line `i`.
-fn stroke(lines: &[ChartLine], i: usize, path: &str) -> String {
-    let color = &lines[i].color;
-    let dash = nth_dash(lines[..i].iter().filter(|other| other.color == *color).count());
-    format!("<path class=\"mean {color}\"{dash} d=\"M{path}\"/>")
+/// Returns the SVG attribute for the dash pattern of line `i`.
+fn dash(lines: &[ChartLine], i: usize) -> String {
+    nth_dash(lines[..i].iter().filter(|other| other.color == lines[i].color).count())
 }
 
 fn legend_entry(lines: &[ChartLine], i: usize) -> LegendEntry {
-    LegendEntry { is_toggle: true, ..swatch_entry(&stroke(lines, i, "1 7H31"), 32, &lines[i].name) }
+    let swatch = format!("<path class=\"mean {}\"{} d=\"M1 7H31\"/>", lines[i].color, dash(lines, i));
+    LegendEntry { is_toggle: true, ..swatch_entry(&swatch, 32, &lines[i].name) }
 }

@@ -157,9 +157,8 @@ pub(super) struct TooltipSeries {
 
 /// Returns the SVG rectangle within which hovering shows tooltips.
 pub(super) fn plot_area(x: &Axis, top: f64, bottom: f64) -> String {
-    let (low, high) = (x.low(), x.high());
-    let [left, top, width, height] =
-        [x.position_px(low), top, x.position_px(high) - x.position_px(low), bottom - top].map(px);
+    let (low, high, (left, right)) = (x.low(), x.high(), x.ends_px());
+    let [left, top, width, height] = [left, top, right - left, bottom - top].map(px);
     format!(
         "<rect class=\"plot\" x=\"{left}\" y=\"{top}\" width=\"{width}\" height=\"{height}\" data-low=\"{low}\" \
          data-high=\"{high}\"/>"
