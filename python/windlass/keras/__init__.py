@@ -15,7 +15,7 @@ if not is_alone():
 
 
 class Share(keras.callbacks.Callback):  # type: ignore[misc]
-    """A callback that makes all workers train one model. Its position among the callbacks does not matter.
+    """A callback that makes all workers train one model. List it before `TensorBoard`.
 
     In sync mode, the workers average their gradients before the optimizer sees them. In the other modes, each
     worker runs its own optimizer and pushes the change, after every batch or, in federated modes, after every

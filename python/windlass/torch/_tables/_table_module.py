@@ -158,12 +158,12 @@ class TableModule(nn.Module):
         return f"{self.num_embeddings}, {self.embedding_dim}"
 
     def use_proxy(self, proxy: nn.Parameter, gradients: RowGradients, slot: int) -> None:
-        """Replaces the proxy with one that other tables share."""
+        """Internal: replaces the proxy with one that other tables share."""
         self.proxy, self.gradients, self.slot = proxy, gradients, slot
         self._register()
 
     def before_lookup(self) -> None:
-        """Checks the proxy, and prepares it for a backward pass."""
+        """Internal: checks the proxy, and prepares it for a backward pass."""
         proxy = self.proxy
         if version_of(proxy) != self._proxy_version or any(proxy.tolist()):
             warn(
