@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 
 import pytest
-from workspace import until
+from workspace import can_create_namespaces, until
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="other systems use QUIC")
 
@@ -111,3 +111,13 @@ def test_chunks_that_wait_in_shared_memory_for_a_slow_worker_give_the_mean_of_qu
     workspace.train(script, "--workers 3 --servers 1")
     workspace.train(script, "--workers 3 --servers 1 --no-shared-memory", run="quic")
     assert model(workspace, "run") == model(workspace, "quic")
+
+
+@pytest.mark.ci
+@pytest.mark.skipif(not can_create_namespaces(), reason="needs root on Linux, and iproute2")
+def test_quic_sends_large_datagrams_on_a_loopback_like_that_of_macos(workspace):
+    script = 'ip link set lo up mtu 16384; "$@"; cat /proc/net/dev'
+    prefix = "unshare", "--net", "sh", "-ec", script, "sh"
+    output = start(workspace, "run", f"{SHORT} --no-shared-memory", prefix).finish().stdout
+    size, packets = map(int, output.rpartition("lo:")[2].split()[:2])
+    assert size / packets > 2000

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
@@ -19,6 +20,26 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 pub fn is_local(address: SocketAddr) -> bool {
     let address = canonical(address);
     address.ip().is_loopback() || source_for(address).is_ok_and(|source| source.ip() == address.ip())
+}
+
+/// The largest UDP payload that the loopback interface carries, in bytes.
+pub(crate) fn loopback_payload_max() -> u16 {
+    const IPV6_AND_UDP_HEADER_BYTES: u16 = 48;
+    const MACOS_MTU: u16 = 16_384;
+    static MTU: LazyLock<u16> = LazyLock::new(|| loopback_mtu().unwrap_or(MACOS_MTU));
+    MTU.saturating_sub(IPV6_AND_UDP_HEADER_BYTES)
+}
+
+#[cfg(target_os = "linux")]
+fn loopback_mtu() -> Option<u16> {
+    let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).ok()?;
+    socket.connect(socket.local_addr().ok()?).ok()?;
+    rustix::net::sockopt::ip_mtu(&socket).ok()?.try_into().ok()
+}
+
+#[cfg(not(target_os = "linux"))]
+fn loopback_mtu() -> Option<u16> {
+    None
 }
 
 /// The address from which this machine would send to `address`. Fails if there is no route.

@@ -60,7 +60,8 @@ pub struct Limits {
     /// The upper bound for MTU discovery, in bytes of UDP payload. Default 6,500.
     pub mtu: u16,
     /// The upper bound for MTU discovery with local peers. With 60,000 bytes, a step of the 2NN model in int8
-    /// would take four datagrams each way instead of three. Default 65,400.
+    /// would take four datagrams each way instead of three. The loopback interface may impose a lower bound.
+    /// Default 65,400.
     pub local_mtu: u16,
     /// How long a connection stays open without receiving anything from the peer. Keep-alives are sent at
     /// least three times per timeout period. Default 10 s.

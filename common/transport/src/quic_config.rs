@@ -19,6 +19,7 @@ use quinn::{
 };
 use socket2::{Domain, Protocol, SockAddr, SockRef, Socket, Type};
 
+use crate::address::loopback_payload_max;
 use crate::error::TransportError;
 use crate::identity::Identity;
 use crate::limits::{Limits, MTU_MIN, WINDOW_MIN};
@@ -239,13 +240,12 @@ fn transport_config(
     // acknowledge. The *initial* MTU stays at 1,200, because a larger one fails silently on a path that
     // cannot carry it.
     let mut mtu = MtuDiscoveryConfig::default();
+    let local_mtu = limits.local_mtu.min(loopback_payload_max()).max(MTU_MIN);
     match path {
         // Within a node, the largest MTU almost always works, so it is probed first. Quinn does that if half
         // of the remaining range is below the minimum change. Otherwise, its search would take a dozen
         // probes, each with tens of thousands of padding bytes that the peer parses one at a time.
-        PathKind::Local => {
-            mtu.upper_bound(limits.local_mtu).minimum_change((limits.local_mtu - MTU_MIN) / 2 + 1)
-        }
+        PathKind::Local => mtu.upper_bound(local_mtu).minimum_change((local_mtu - MTU_MIN) / 2 + 1),
         PathKind::Remote | PathKind::Tunnel | PathKind::Lane { .. } => mtu.upper_bound(limits.mtu),
     };
     // Within a node, packets are lost only when a socket buffer overflows, so the receive windows are capped
@@ -285,7 +285,7 @@ fn transport_config(
     }
     if path == PathKind::Local {
         let mut cubic = CubicConfig::default();
-        cubic.initial_window(u64::from(limits.local_mtu) * u64::from(LOCAL_ACK_THRESHOLD + 1));
+        cubic.initial_window(u64::from(local_mtu) * u64::from(LOCAL_ACK_THRESHOLD + 1));
         let mut ack_frequency = AckFrequencyConfig::default();
         ack_frequency
             .ack_eliciting_threshold(LOCAL_ACK_THRESHOLD.into())

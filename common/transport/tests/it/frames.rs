@@ -72,7 +72,8 @@ async fn frames_of_every_size_arrive_as_sent_and_are_counted() {
             assert_eq!((meter.frames_sent, meter.frames_received), (6, 6));
             assert!(meter.wire_sent > total && meter.wire_received > total, "{meter:?}");
             assert!(meter.wire_sent < total * 5 / 4, "{meter:?}");
-            assert!(meter.mtu > 59_900, "MTU discovery must come near its bound on loopback: {}", meter.mtu);
+            let expected_mtu = if cfg!(target_os = "linux") { 65_400 } else { 16_336 };
+            assert_eq!(meter.mtu, expected_mtu, "MTU discovery must reach its bound on loopback");
             assert!(meter.packets_sent > 0 && meter.packets_lost < meter.packets_sent);
         }
         // The buffer returns to the pool once the peer has received all of it and the test has dropped its
