@@ -26,19 +26,15 @@ const TAG_BYTES: usize = 16;
 /// AES-GCM.
 const AEGIS_VARIABLE: &str = "WINDLASS_AEGIS";
 
-/// Returns the cipher suite, unless it is disabled or the CPU lacks AES instructions. Without those
-/// instructions, AEGIS is slow and its timing could leak the key.
+/// Returns the cipher suite for a CPU with AES instructions, unless it is disabled or an x86 CPU lacks AVX. Without
+/// those instructions, AEGIS is slow and its timing could leak the key.
 pub(crate) fn suite() -> Option<SupportedCipherSuite> {
-    if std::env::var_os(AEGIS_VARIABLE).is_some_and(|value| value == "off") {
+    #[cfg(target_arch = "x86_64")]
+    if !is_x86_feature_detected!("avx") {
         return None;
     }
-    #[cfg(target_arch = "x86_64")]
-    let is_supported = is_x86_feature_detected!("aes") && is_x86_feature_detected!("avx");
-    #[cfg(target_arch = "aarch64")]
-    let is_supported = std::arch::is_aarch64_feature_detected!("aes");
-    #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
-    let is_supported = false;
-    is_supported.then(|| SupportedCipherSuite::Tls13(&SUITE))
+    let is_enabled = std::env::var_os(AEGIS_VARIABLE).is_none_or(|value| value != "off");
+    is_enabled.then(|| SupportedCipherSuite::Tls13(&SUITE))
 }
 
 static SUITE: LazyLock<Tls13CipherSuite> = LazyLock::new(|| Tls13CipherSuite {

@@ -2,22 +2,28 @@
 
 use std::sync::Arc;
 
-use rustls::SupportedCipherSuite;
-use rustls::crypto::ring::cipher_suite::{
-    TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256,
-};
+use rustls::crypto::ring::cipher_suite::{TLS13_AES_128_GCM_SHA256, TLS13_CHACHA20_POLY1305_SHA256};
 use rustls::crypto::{CryptoProvider, ring};
 
 use crate::aegis;
 
-/// Returns the crypto provider, with the fastest cipher first. AEGIS is used if both peers have AES
-/// instructions. AES-128 protects a run's traffic as well as AES-256 does.
+/// Returns the crypto provider, with the fastest cipher for this CPU first.
 pub(crate) fn provider() -> Arc<CryptoProvider> {
-    let mut provider = ring::default_provider();
-    provider.cipher_suites = aegis::suite().into_iter().chain(SUITES).collect();
-    Arc::new(provider)
+    #[cfg(target_arch = "x86_64")]
+    let has_aes = is_x86_feature_detected!("aes");
+    #[cfg(target_arch = "aarch64")]
+    let has_aes = std::arch::is_aarch64_feature_detected!("aes");
+    #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
+    let has_aes = false;
+    provider_for_cpu(has_aes)
 }
 
-/// The standard TLS 1.3 cipher suites that are offered after AEGIS, in order of preference.
-pub(crate) const SUITES: [SupportedCipherSuite; 3] =
-    [TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256];
+/// AES-GCM is always included, because QUIC protects its first packets with it.
+pub(crate) fn provider_for_cpu(has_aes: bool) -> Arc<CryptoProvider> {
+    let (aes, chacha) = (TLS13_AES_128_GCM_SHA256, TLS13_CHACHA20_POLY1305_SHA256);
+    let cipher_suites = match has_aes {
+        true => aegis::suite().into_iter().chain([aes, chacha]).collect(),
+        false => vec![chacha, aes],
+    };
+    Arc::new(CryptoProvider { cipher_suites, ..ring::default_provider() })
+}

@@ -10,7 +10,7 @@ use rustls::client::{ResolvesClientCert, Resumption, WebPkiServerVerifier};
 use rustls::crypto::CryptoProvider;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::sign::{CertifiedKey, SigningKey};
-use rustls::{RootCertStore, SignatureScheme, version};
+use rustls::{CipherSuite, RootCertStore, SignatureScheme, version};
 use windlass_common::wire::PROTOCOL;
 
 use crate::ciphers::provider;
@@ -62,6 +62,7 @@ fn rustls_server_config(
     identity: &Identity,
     provider: Arc<CryptoProvider>,
 ) -> Result<rustls::ServerConfig, TransportError> {
+    let lacks_aes = provider.cipher_suites[0].suite() == CipherSuite::TLS13_CHACHA20_POLY1305_SHA256;
     let verifier = WebPkiClientVerifier::builder_with_provider(roots(identity)?, provider.clone())
         .build()
         .map_err(TransportError::tls)?;
@@ -72,6 +73,8 @@ fn rustls_server_config(
         .with_single_cert(vec![identity.certificate()], identity.key())
         .map_err(TransportError::tls)?;
     config.alpn_protocols = vec![Service::Training.alpn(), Service::Registry.alpn()];
+    // The side without AES instructions chooses the cipher.
+    config.ignore_client_order = lacks_aes;
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     Ok(config)
@@ -110,12 +113,11 @@ fn roots(identity: &Identity) -> Result<Arc<RootCertStore>, TransportError> {
 
 #[cfg(test)]
 mod tests {
-    use rustls::CipherSuite;
     use rustls::quic::{ClientConnection, Connection, ServerConnection, Version};
     use windlass_common::ids::{ServerId, WorkerId};
 
     use super::*;
-    use crate::ciphers::SUITES;
+    use crate::ciphers::provider_for_cpu;
     use crate::{Role, RunAuthority};
 
     /// Forwards all pending handshake bytes from one side to the other, one encryption level at a time.
@@ -151,11 +153,11 @@ mod tests {
 
     #[test]
     fn fastest_common_cipher_is_negotiated() {
-        let common = || Arc::new(CryptoProvider { cipher_suites: SUITES.into(), ..(*provider()).clone() });
         let quickest = provider().cipher_suites[0].suite();
         assert_eq!(negotiated_suite(provider(), provider()), Some(quickest));
-        let aes = Some(CipherSuite::TLS13_AES_128_GCM_SHA256);
-        assert_eq!(negotiated_suite(common(), provider()), aes, "the server has no AES instructions");
-        assert_eq!(negotiated_suite(provider(), common()), aes, "the worker has no AES instructions");
+        let [with_aes, without] = [true, false].map(provider_for_cpu);
+        let chacha = Some(CipherSuite::TLS13_CHACHA20_POLY1305_SHA256);
+        assert_eq!(negotiated_suite(without.clone(), with_aes.clone()), chacha, "the server lacks AES");
+        assert_eq!(negotiated_suite(with_aes, without), chacha, "the worker lacks AES");
     }
 }
