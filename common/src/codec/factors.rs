@@ -36,6 +36,7 @@ use multiversion::target::match_target;
 
 use super::error::CodecError;
 use super::{plain, words};
+#[cfg_attr(target_arch = "aarch64", allow(unused_imports, reason = "ARM never needs `Unfused`"))]
 use crate::kernels::multiply_add::{AlignedRows, Fused, MultiplyAdd, Unfused, add_row};
 use crate::kernels::sparse::{MatrixElement, MatrixElements, SparseMatrix, WORD_BITS};
 

@@ -8,6 +8,7 @@ use std::ops::Range;
 
 use multiversion::multiversion;
 use multiversion::target::match_target;
+#[cfg_attr(target_arch = "aarch64", allow(unused_imports, reason = "ARM never needs `Unfused`"))]
 use windlass_common::kernels::multiply_add::{AlignedRows, Fused, MultiplyAdd, Unfused, add_row};
 use windlass_common::kernels::sparse::{MatrixElement, MatrixElements, SparseMatrix, WORD_BITS};
 

@@ -17,6 +17,7 @@ use std::array::from_fn;
 
 use multiversion::multiversion;
 use multiversion::target::match_target;
+#[cfg_attr(target_arch = "aarch64", allow(unused_imports, reason = "ARM never needs `Unfused`"))]
 use windlass_common::kernels::multiply_add::{Fused, MultiplyAdd, Unfused};
 
 use super::unchecked::OperandIter;
