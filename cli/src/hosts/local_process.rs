@@ -37,7 +37,7 @@ impl LocalProcess {
             SignalScope::Process => vec![pid],
             // This spares their DataLoader workers, which they need for the step before a final checkpoint.
             SignalScope::Children => {
-                processes().filter(|(_, parent)| *parent == pid).map(|(child, _)| child).collect()
+                processes().into_iter().filter(|(_, parent)| *parent == pid).map(|(child, _)| child).collect()
             }
         };
         if targets.is_empty() {
@@ -78,21 +78,36 @@ impl Drop for LocalProcess {
     }
 }
 
-/// Every process with its parent. Only Linux lists them.
-fn processes() -> impl Iterator<Item = (Pid, Pid)> {
+/// Every process with its parent. macOS has no /proc, and a container may have no `ps`.
+fn processes() -> Vec<(Pid, Pid)> {
+    let Ok(entries) = fs::read_dir("/proc") else { return processes_from_ps() };
     let with_parent = |entry: fs::DirEntry| {
-        let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
+        let pid = parse_pid(entry.file_name().to_str()?)?;
         // The line begins with "pid (name) state parent", and the name may contain anything.
         let line = fs::read_to_string(entry.path().join("stat")).ok()?;
         let parent = line.rsplit_once(')')?.1.split_whitespace().nth(1)?;
-        Some((pid, Pid::from_raw(parent.parse().ok()?)?))
+        Some((pid, parse_pid(parent)?))
     };
-    fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(with_parent)
+    entries.flatten().filter_map(with_parent).collect()
+}
+
+fn processes_from_ps() -> Vec<(Pid, Pid)> {
+    let output = std::process::Command::new("ps").args(["-A", "-o", "pid=", "-o", "ppid="]).output();
+    let with_parent = |line: &str| {
+        let (pid, parent) = line.trim().split_once(' ')?;
+        Some((parse_pid(pid)?, parse_pid(parent.trim())?))
+    };
+    let text = output.map(|output| output.stdout).unwrap_or_default();
+    String::from_utf8_lossy(&text).lines().filter_map(with_parent).collect()
+}
+
+fn parse_pid(text: &str) -> Option<Pid> {
+    Pid::from_raw(text.parse().ok()?)
 }
 
 /// A process, its children, their children, and so on.
 fn with_descendants(root: Pid) -> Vec<Pid> {
-    let (mut others, mut found, mut pending) = (Vec::from_iter(processes()), vec![root], vec![root]);
+    let (mut others, mut found, mut pending) = (processes(), vec![root], vec![root]);
     while let Some(next) = pending.pop() {
         for (child, _) in others.extract_if(.., |(_, parent)| *parent == next) {
             found.push(child);
@@ -100,4 +115,18 @@ fn with_descendants(root: Pid) -> Vec<Pid> {
         }
     }
     found
+}
+
+#[cfg(test)]
+mod ci {
+    use rustix::process::{getpid, getppid};
+
+    use super::*;
+
+    #[test]
+    fn processes_are_listed_with_and_without_proc() {
+        for list in [processes(), processes_from_ps()] {
+            assert!(list.contains(&(getpid(), getppid().unwrap())), "{list:?}");
+        }
+    }
 }
