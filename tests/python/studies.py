@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 
 import numpy as np
+import pytest
 import site_script
 from safetensors.numpy import load_file
 
@@ -21,6 +22,8 @@ def reserve_address(workspace):
 
     The port lies below those that the system assigns. Each test locks its port on 127.0.0.1.
     """
+    if sys.platform != "linux":
+        pytest.skip(f"needs the address {HOST}")
     for port in range(20_000, 32_000):
         with contextlib.suppress(OSError):
             workspace.enter_context(socket.create_server(("127.0.0.1", port)))

@@ -143,7 +143,9 @@ impl AsyncUdpSocket for UnbatchedSocket {
     }
 }
 
+// Only Linux reads datagrams in batches.
 #[cfg(test)]
+#[cfg(target_os = "linux")]
 mod tests {
     use std::future::poll_fn;
     use std::net::Ipv4Addr;
