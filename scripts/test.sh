@@ -20,6 +20,8 @@
 #   s3             (--all) checkpoints on a local S3 server
 #   pytorch        (--all) the contract tests on the oldest and newest supported versions of PyTorch
 #   upgrade        (--all) completes studies that a released version has begun
+#   macos          (--all) checks that the code compiles for macOS, without warnings
+#   arm            (--all) builds for ARM Linux, and trains with a worker under qemu, which must not change the model
 #
 # A failing step does not stop the others. The run ends with the slowest tests, and the result and time of each step.
 # Everything is built and installed under target/, but not in target/release.
@@ -52,7 +54,7 @@ for argument in "$@"; do
         *) parts="$parts $argument" ;;
     esac
 done
-quick_parts="lint rust hunt python" ci_parts="newest clusters" all_parts="mutations sweeps s3 pytorch upgrade"
+quick_parts="lint rust hunt python" ci_parts="newest clusters" all_parts="mutations sweeps s3 pytorch upgrade macos arm"
 contains() { [[ " $1 " == *" $2 "* ]]; }
 for part in $parts; do
     contains "$quick_parts $ci_parts $all_parts" "$part" || usage_error "unknown argument \`$part\`"
@@ -80,6 +82,7 @@ source scripts/test/lint.sh
 source scripts/test/rust.sh
 source scripts/test/python.sh
 source scripts/test/clusters.sh
+source scripts/test/platforms.sh
 
 require_toolchain
 background install_dependencies
@@ -94,5 +97,7 @@ if selected clusters; then cluster_tests; fi
 if selected s3; then s3_tests; fi
 if selected pytorch; then pytorch_version_tests; fi
 if selected upgrade; then upgrade_tests; fi
+if selected macos; then macos_tests; fi
+if selected arm; then arm_tests; fi
 await low_priority_steps
 summarize

@@ -35,6 +35,8 @@ jobs:
           apt-get update -q
           apt-get install -q -y --no-install-recommends python3-venv
           .ci/install-packages
+      - if: contains(matrix.part, 'arm')
+        run: apt-get install -q -y --no-install-recommends qemu-user libc6-arm64-cross
       # With micromamba, the test script installs a CPU-only PyTorch, which is several gigabytes smaller.
       - uses: mamba-org/setup-micromamba@v2
         with:

@@ -13,4 +13,4 @@ jobs:
     uses: ./.github/workflows/tier.yml
     with:
       tier: --all
-      parts: '["lint mutations", "rust", "hunt", "python", "sweeps", "clusters", "s3 upgrade", "pytorch"]'
+      parts: '["lint mutations", "rust", "hunt", "python", "sweeps", "clusters", "s3 upgrade", "pytorch", "macos arm"]'

@@ -20,13 +20,18 @@ case "$call" in
     $HANG) : >"$CALLS.hanging" && exec sleep 600 ;;
     *"-m pytest"*) echo "$PYTEST_OUTPUT" ;;
     "python3 -m venv"*) mkdir -p "$3/bin" && cp "$0" "$3/bin/python" ;;
+    "uname -sm") echo Linux x86_64 ;;
+    qemu-aarch64*) printf %s "$ARM_OUTPUT" ;;
+    cluster.sh*) mkdir "$1" && windlass-worker --identity worker-0.pem >"$1/model.safetensors" ;;
+    timeout*scripts/cluster.sh*) shift && exec "$@" ;;
     "cargo nextest"*) echo "$NEXTEST_OUTPUT" >&2 ;;
 esac
 """
 TOOLS = ["cargo", "cargo-nextest", "cc", "git", "tar", "ip", "unshare", "timeout", "apt-get", "python3"]
 TOOLS += ["shellcheck", "chromium", "slurmctld", "munged", "python3.15"]
+TOOLS += ["uname", "rustup", "cargo-zigbuild", "qemu-aarch64"]
 INSTALLED = [f"python/bin/{name}" for name in ("python", "pip", "ruff", "lint-imports", "mypy")]
-INSTALLED += ["clusters/bin/python", "clusters/bin/pip", "debug/hunt"]
+INSTALLED += ["clusters/bin/python", "clusters/bin/pip", "debug/hunt", "debug/windlass-worker"]
 INSTALLED += ["newest/bin/python", "newest/bin/python3.15"]
 
 
@@ -42,6 +47,7 @@ class Clone:
             self.write(path, STAND_IN).chmod(0o755)
         for path in ".ci/install-packages", "scripts/test-s3.sh", "tests/released/6527de78/study.sh":
             self.write(path, STAND_IN)
+        self.write("scripts/cluster.sh", STAND_IN)
 
     def write(self, name: str, text: str) -> Path:
         path = self.root / name
@@ -52,6 +58,7 @@ class Clone:
     def start(self, *arguments: str, prefix: tuple[str, ...] = (), **variables: str) -> subprocess.Popen[str]:
         bash = shutil.which("bash")
         environment = {"PATH": f"{self.root}/bin:{os.defpath}", "CALLS": f"{self.root}/calls", **variables}
+        environment["QEMU_LD_PREFIX"] = str(self.root)
         return subprocess.Popen(
             [*prefix, bash, self.root / self.script, *arguments],
             env=environment,
@@ -90,7 +97,7 @@ def parts(names):
 
 QUICK = {"lint", "rust", "hunt", "python"}
 CI = QUICK | {"newest", "clusters"}
-ALL = CI | {"mutations", "sweeps", "s3", "pytorch", "upgrade"}
+ALL = CI | {"mutations", "sweeps", "s3", "pytorch", "upgrade", "macos", "arm"}
 
 
 @pytest.mark.parametrize(("flags", "expected"), [([], QUICK), (["--ci"], CI), (["--all"], ALL)])
@@ -172,6 +179,19 @@ def test_a_skip_is_reported_and_fails_only_in_ci(clone, variables, skipped):
     code, results = clone.run("--ci", **variables)
     assert code == 0 and parts(results["skipped"]) == skipped
     assert clone.run("--ci", CI="true", **variables)[0] == 1
+
+
+def test_a_different_model_on_arm_fails(clone):
+    code, results = clone.run("--all", "arm", ARM_OUTPUT="other parameters")
+    assert code == 1 and [name.split()[1] for name in sorted(results["FAILED"])] == ["FedAvg", "sync"]
+
+
+def test_cross_builds_fall_back_on_micromamba_or_are_skipped(clone):
+    code, results = clone.run("--all", "macos", "arm", FAIL="rustup*")
+    assert (code, parts(results["skipped"])) == (0, {"macos", "arm"})
+    clone.write("bin/micromamba", STAND_IN).chmod(0o755)
+    assert clone.run("--all", "macos", "arm", FAIL="rustup*", CI="true")[0] == 0
+    assert "rust-src" in clone.calls()
 
 
 def test_the_slowest_tests_of_both_languages_are_listed_first(clone):
