@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::fs;
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use windlass_common::plan::Plan;
@@ -44,7 +44,7 @@ impl Hardware {
             machine: Machine { cpu, cores: all_cores() as u32 },
             gpus: match variable(Self::GPUS_VARIABLE) {
                 Some(list) => list.to_string_lossy().split(',').map(str::to_owned).collect(),
-                None => (0..usable_gpus(Path::new("/"))).map(|gpu| gpu.to_string()).collect(),
+                None => (0..usable_gpus(Path::new("/"), &variable)).map(|gpu| gpu.to_string()).collect(),
             },
             has_thread_count: variable(Self::THREADS_VARIABLE).is_some(),
             socket_buffer_max: read("/proc/sys/net/core/rmem_max").trim().parse().ok(),
@@ -58,18 +58,31 @@ impl Hardware {
     }
 }
 
-/// The number of GPUs that CUDA finds. The driver lists all of the machine's, but a container has devices only for its own.
-fn usable_gpus(root: &Path) -> usize {
-    let has_device = |gpu: &fs::DirEntry| {
-        let information = fs::read_to_string(gpu.path().join("information")).unwrap_or_default();
-        let minor = information.lines().find_map(|line| line.strip_prefix("Device Minor:"));
-        minor.is_none_or(|minor| root.join(format!("dev/nvidia{}", minor.trim())).exists())
+/// The number of GPUs that CUDA finds, or else ROCm, which also obeys `CUDA_VISIBLE_DEVICES`. The drivers list all of
+/// the machine's GPUs, but a container has devices only for its own.
+fn usable_gpus(root: &Path, variable: impl Fn(&str) -> Option<OsString>) -> usize {
+    let listed = |directory: &str| fs::read_dir(root.join(directory)).into_iter().flatten().flatten();
+    let has_device = |description: PathBuf, minor_key: &str, device: &str| {
+        let text = fs::read_to_string(description).ok()?;
+        let minor = text.lines().find_map(|line| line.strip_prefix(minor_key))?;
+        Some(root.join(format!("{device}{}", minor.trim())).exists())
     };
-    fs::read_dir(root.join("proc/driver/nvidia/gpus"))
-        .into_iter()
-        .flatten()
-        .flatten()
-        .filter(has_device)
+    let of_nvidia = listed("proc/driver/nvidia/gpus")
+        .filter(|gpu| {
+            has_device(gpu.path().join("information"), "Device Minor:", "dev/nvidia") != Some(false)
+        })
+        .count();
+    // ROCm's own variables renumber the GPUs or take precedence, so a user who sets them also assigns the GPUs.
+    if of_nvidia > 0
+        || ["ROCR_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES"].into_iter().any(|name| variable(name).is_some())
+    {
+        return of_nvidia;
+    }
+    // These nodes include the CPUs, which have no such device.
+    listed("sys/class/kfd/kfd/topology/nodes")
+        .filter(|node| {
+            has_device(node.path().join("properties"), "drm_render_minor", "dev/dri/renderD") == Some(true)
+        })
         .count()
 }
 
@@ -110,12 +123,28 @@ mod tests {
             fs::write(gpu.join("information"), format!("Model: \t\t Test\nDevice Minor: \t {minor}\n"))
                 .unwrap();
         }
-        assert_eq!(usable_gpus(root.path()), 0);
+        assert_eq!(usable_gpus(root.path(), |_| None), 0);
         fs::create_dir(root.path().join("dev")).unwrap();
         for name in ["nvidia4", "nvidia5", "nvidiactl"] {
             fs::write(root.path().join("dev").join(name), "").unwrap();
         }
-        assert_eq!(usable_gpus(root.path()), 2);
+        assert_eq!(usable_gpus(root.path(), |_| None), 2);
+    }
+
+    #[test]
+    fn amd_gpus_count_unless_the_user_selects_them() {
+        let root = tempfile::tempdir().unwrap();
+        for (node, minor) in [0, 128, 129, 130].into_iter().enumerate() {
+            let node = root.path().join(format!("sys/class/kfd/kfd/topology/nodes/{node}"));
+            fs::create_dir_all(&node).unwrap();
+            fs::write(node.join("properties"), format!("domain 0\ndrm_render_minor {minor}\n")).unwrap();
+        }
+        fs::create_dir_all(root.path().join("dev/dri")).unwrap();
+        for name in ["renderD129", "renderD130", "card0"] {
+            fs::write(root.path().join("dev/dri").join(name), "").unwrap();
+        }
+        assert_eq!(usable_gpus(root.path(), |_| None), 2);
+        assert_eq!(usable_gpus(root.path(), |name| (name == "ROCR_VISIBLE_DEVICES").then(|| "1".into())), 0);
     }
 
     #[test]
