@@ -62,7 +62,6 @@ arm_tests() {
         skip "arm: training" "needs qemu-user and libc6-arm64-cross"
         return
     fi
-    passed "build: workspace" || step "build: workspace" cargo build --locked --bins
     needs "arm: training" "arm: build" "build: workspace" || return 0
     step "arm: sync gives the model of x86" same_model_with_arm_worker --mode sync --epochs 2
     step "arm: FedAvg gives the model of x86" same_model_with_arm_worker --mode fedavg --clients 4 --rounds 3 \

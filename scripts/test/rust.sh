@@ -20,7 +20,7 @@ build() {
     fi
     # Any test target enables the features of the dev-dependencies, so all parts and `cargo test` share one build.
     if selected rust; then targets+=(--tests); else targets+=(--test help); fi
-    if selected rust mutations || { ! "$all" && selected hunt python newest clusters; }; then
+    if selected rust mutations arm || { ! "$all" && selected hunt python newest clusters; }; then
         step "build: workspace" cargo build --locked "${targets[@]}"
     fi
 }
