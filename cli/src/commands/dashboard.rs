@@ -55,8 +55,6 @@ async fn view(flags: DashboardFlags) -> Outcome<()> {
         print(&format!("{}\n", dashboard::begin(&viewer.directory(), flags.listen, flags.token).await?))?;
         viewer.follow().await
     };
-    tokio::select! {
-        failed = viewing => failed,
-        () = interrupts.next() => Ok(()),
-    }
+    // Ctrl-C is the usual way to stop viewing.
+    interrupts.race(viewing).await.unwrap_or(Ok(()))
 }

@@ -10,7 +10,7 @@ use windlass_worker::client::ClientError;
 use windlass_worker::observer::{Observer, StatusEvent, StatusStream};
 
 use crate::args::DrainFlags;
-use crate::error::{Failure, OrExit, Outcome, interrupted};
+use crate::error::{Failure, OrExit, Outcome};
 use crate::launcher::signals::Interrupts;
 use crate::run_dir::discovery::RunAddress;
 
@@ -26,12 +26,8 @@ const RECONNECT_INTERVAL: Duration = Duration::from_millis(200);
 pub(crate) async fn run(flags: DrainFlags) -> Outcome<()> {
     let mut interrupts = Interrupts::listen()?;
     let address = RunAddress::of(&flags.run.address, flags.run.identity.as_deref())?;
-    tokio::select! {
-        message = drain(&flags.run.address, &address, ServerId(flags.server)) => {
-            crate::ui::print(&format!("{}\n", message?))
-        }
-        () = interrupts.next() => Err(interrupted()),
-    }
+    let message = interrupts.race(drain(&flags.run.address, &address, ServerId(flags.server))).await??;
+    crate::ui::print(&format!("{message}\n"))
 }
 
 async fn drain(run: &str, address: &RunAddress, server: ServerId) -> Outcome<String> {

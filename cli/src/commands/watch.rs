@@ -7,9 +7,10 @@ use windlass_common::wire::StopReason;
 use windlass_worker::observer::{Observer, StatusEvent};
 
 use crate::args::WatchFlags;
-use crate::error::{Failure, OrExit, Outcome, interrupted};
+use crate::error::{Failure, OrExit, Outcome};
 use crate::evaluation::evaluator::{EvalEvent, EvalTiming, Evaluator};
 use crate::evaluation::load_data;
+use crate::launcher::or_never;
 use crate::launcher::signals::Interrupts;
 use crate::run_dir::discovery::RunAddress;
 use crate::run_dir::metrics::MetricsWriter;
@@ -31,10 +32,7 @@ pub(crate) async fn run(flags: WatchFlags) -> Outcome<()> {
         let opened = std::fs::OpenOptions::new().append(true).create(true).open(&file);
         opened.or_fail(Exit::System, format!("could not write {}", file.display()))?;
     }
-    tokio::select! {
-        outcome = watch(&flags, &address) => outcome,
-        () = interrupts.next() => Err(interrupted()),
-    }
+    interrupts.race(watch(&flags, &address)).await?
 }
 
 async fn watch(flags: &WatchFlags, address: &RunAddress) -> Outcome<()> {
@@ -68,7 +66,7 @@ async fn watch(flags: &WatchFlags, address: &RunAddress) -> Outcome<()> {
                 StatusEvent::Status(status) => progress.show_status(&status),
                 StatusEvent::Stopped(stop) => break stop,
             },
-            event = next_or_pending(&mut evaluator) => match event {
+            event = or_never(evaluator.as_mut().map(Evaluator::next)) => match event {
                 Some(event) => {
                     record(&event);
                     progress.show_evaluation(&event);
@@ -78,7 +76,9 @@ async fn watch(flags: &WatchFlags, address: &RunAddress) -> Outcome<()> {
         }
     };
     // Show evaluations that are still in progress, but not the errors caused by the servers exiting.
-    while let Some(event) = next_or_none(&mut evaluator).await {
+    while let Some(evaluator) = &mut evaluator
+        && let Some(event) = evaluator.next().await
+    {
         if !matches!(event, EvalEvent::Lost(_) | EvalEvent::Failed(_)) {
             record(&event);
             progress.show_evaluation(&event);
@@ -91,17 +91,4 @@ async fn watch(flags: &WatchFlags, address: &RunAddress) -> Outcome<()> {
             Err(Failure::new(Exit::Run, format!("run {} failed: {reason}", plan.name)))
         }
     }
-}
-
-/// The next evaluation result. Never resolves if there is no evaluator.
-async fn next_or_pending(evaluator: &mut Option<Evaluator>) -> Option<EvalEvent> {
-    match evaluator {
-        Some(evaluator) => evaluator.next().await,
-        None => std::future::pending().await,
-    }
-}
-
-/// The next evaluation result; `None` if there is no evaluator.
-async fn next_or_none(evaluator: &mut Option<Evaluator>) -> Option<EvalEvent> {
-    evaluator.as_mut()?.next().await
 }

@@ -18,7 +18,7 @@ use super::rendezvous::shared::{self, POLL_INTERVAL};
 use super::rendezvous::{Node, notices};
 use super::script::{Script, ScriptOptions, ScriptWorkers};
 use super::signals::Interrupts;
-use super::supervisor::until;
+use super::supervisor::{or_never, until};
 use crate::config::RunConfig;
 use crate::error::{Failure, OrExit, Outcome, interrupted};
 use crate::hosts::hostname;
@@ -183,12 +183,7 @@ async fn supervise(processes: &mut Processes, shared: Option<&Path>) -> Outcome<
         // the rank's server stays up.
         let has_exited = |role: &Role| matches!(role, Role::Worker(_)) && !processes.children.has(*role);
         let may_be_needed = is_idle || processes.script.is_some() && processes.roles().iter().any(has_exited);
-        let rolled_back = async {
-            match shared.filter(|_| may_be_needed) {
-                Some(directory) => shared::wait_for_rollback(directory).await,
-                None => std::future::pending().await,
-            }
-        };
+        let rolled_back = or_never(shared.filter(|_| may_be_needed).map(shared::wait_for_rollback));
         tokio::select! {
             exited = processes.children.next_exit() => handle_exit(exited, processes)?,
             () = until(processes.restarts.next_due()) => drop(processes.start_due()?),

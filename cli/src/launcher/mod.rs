@@ -32,3 +32,4 @@ pub(crate) use follower::follow;
 pub(crate) use json_lines::print_summary_line;
 pub(crate) use options::{LaunchOptions, Start};
 pub(crate) use prepare::{check_target_range, prepare};
+pub(crate) use supervisor::or_never;

@@ -18,7 +18,7 @@ use super::programs::Programs;
 use super::script::{Declared, ScriptOptions, ScriptWorkers};
 use super::signals::Interrupts;
 use crate::config::{ModelSpec, Planned, RunConfig, ScriptHints};
-use crate::error::{Failure, OrExit, Outcome, interrupted};
+use crate::error::{Failure, OrExit, Outcome};
 use crate::run_dir::{
     self, CHECKPOINTS_DIRECTORY, DECISIONS_FILE, MODEL_FILE, PLAN_FILE, RunLocation, aborted_start,
     discovery, script_result, summary,
@@ -165,10 +165,7 @@ async fn resume(
     script: &mut Option<ScriptWorkers>,
     interrupts: &mut Interrupts,
 ) -> Outcome<PreparedRun> {
-    tokio::select! {
-        checked = check_resumable(&directory) => checked?,
-        () = interrupts.next() => return Err(interrupted()),
-    }
+    interrupts.race(check_resumable(&directory)).await??;
     let before = run_dir::read_plan(&directory.join(PLAN_FILE))?;
     let draft = config.resumed_draft(&before)?;
     rule::check(config.rule_source(), &draft)?;

@@ -8,7 +8,7 @@ use windlass_common::wire::{Phase, StopReason};
 use windlass_worker::observer::{Observer, StatusEvent};
 
 use crate::args::RunFlags;
-use crate::error::{Failure, OrExit, Outcome, interrupted};
+use crate::error::{Failure, OrExit, Outcome};
 use crate::launcher::checkpoint_request::{CheckpointRequest, describe};
 use crate::launcher::signals::Interrupts;
 use crate::run_dir::discovery::RunAddress;
@@ -24,10 +24,8 @@ const SAVE_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) async fn run(flags: &RunFlags) -> Outcome<()> {
     let mut interrupts = Interrupts::listen()?;
     let address = RunAddress::of(&flags.address, flags.identity.as_deref())?;
-    tokio::select! {
-        message = save(&flags.address, &address) => crate::ui::print(&format!("{}\n", message?)),
-        () = interrupts.next() => Err(interrupted()),
-    }
+    let message = interrupts.race(save(&flags.address, &address)).await??;
+    crate::ui::print(&format!("{message}\n"))
 }
 
 async fn save(run: &str, address: &RunAddress) -> Outcome<String> {

@@ -43,10 +43,8 @@ pub(crate) async fn run(flags: TopFlags) -> Outcome<()> {
     let mut interrupts = Interrupts::listen()?;
     let address = RunAddress::of(&flags.run.address, flags.run.identity.as_deref())?;
     let timeout = Duration::from_secs(flags.connect_timeout);
-    let connected = tokio::select! {
-        connected = Observer::watch(&address.coordinator, &address.identity, timeout) => connected,
-        () = interrupts.next() => return Err(interrupted()),
-    };
+    let connected =
+        interrupts.race(Observer::watch(&address.coordinator, &address.identity, timeout)).await?;
     let statuses =
         connected.or_fail(Exit::Network, format!("could not connect to run {}", flags.run.address))?;
     let plan = statuses.plan().clone();

@@ -23,7 +23,7 @@ use super::uplink::Uplink;
 use super::{CONNECT_TIMEOUT, failure, load_invitation};
 use crate::args::{Given, ServeFlags};
 use crate::config::study::combiner_plan;
-use crate::error::{OrExit, Outcome, interrupted};
+use crate::error::{OrExit, Outcome};
 use crate::launcher::signals::Interrupts;
 use crate::run_dir::received::{record_result, stored_result};
 use crate::run_dir::{self, BEST_FILE, MODEL_FILE, PLAN_FILE};
@@ -56,10 +56,7 @@ pub(crate) async fn serve(
     let member = Member::open(invitation, &upstream, (flags.via.into(), false), remark).map_err(failure)?;
     remark(&format!("this combiner's key is {}", member.fingerprint()));
     let mut combiner = Combiner { flags, given, name: study.name().to_owned(), member };
-    let plan = tokio::select! {
-        entered = combiner.enter_run() => entered?,
-        () = interrupts.next() => return Err(interrupted()),
-    };
+    let plan = interrupts.race(combiner.enter_run()).await??;
     let server = Server::listen(study, &combiner.member.state().run, flags, &plan)?;
     let is_complete = combiner.member.run_directory().join(MODEL_FILE).exists();
     let ended_s = server.end_time_s().filter(|_| is_complete);
@@ -77,11 +74,7 @@ pub(crate) async fn serve(
             offer.map(Some)
         }
     };
-    let served = tokio::select! {
-        served = serving => served,
-        () = interrupts.next() => Err(interrupted()),
-    };
-    if let Some(trained) = served.transpose() {
+    if let Some(trained) = interrupts.race(serving).await.flatten().transpose() {
         return server.finish(trained, ended_s, interrupts).await;
     }
     server.close().await;

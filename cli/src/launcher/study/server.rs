@@ -31,7 +31,7 @@ use super::setup::pool_calls;
 use super::{failure, feature_scale, print_result};
 use crate::args::ServeFlags;
 use crate::config::rule_argument;
-use crate::error::{Failure, OrExit, Outcome, interrupted};
+use crate::error::{Failure, OrExit, Outcome};
 use crate::launcher::memory_check;
 use crate::launcher::model_history::ModelWriter;
 use crate::launcher::signals::Interrupts;
@@ -99,10 +99,7 @@ pub(crate) async fn serve(
         description.iter().try_for_each(|description| description.complete(&directory.join(MODEL_FILE)))?;
         Results::open(directory, &plan, None).finish(&run.name)
     };
-    let trained = tokio::select! {
-        trained = training => trained,
-        () = interrupts.next() => Err(interrupted()),
-    };
+    let trained = interrupts.race(training).await.flatten();
     report_spent(run, &plan);
     server.finish(trained, ended_s, interrupts).await
 }
@@ -269,13 +266,10 @@ impl Server {
     ) -> Outcome<()> {
         let again = &self.command;
         let result = match trained {
-            Ok(offer) => tokio::select! {
-                delivered = self.deliver(offer, ended_s) => delivered,
-                () = interrupts.next() => {
-                    remark(&format!("to offer the model again, run `{again}`"));
-                    Ok(())
-                }
-            },
+            Ok(offer) => interrupts.race(self.deliver(offer, ended_s)).await.unwrap_or_else(|_| {
+                remark(&format!("to offer the model again, run `{again}`"));
+                Ok(())
+            }),
             Err(failure) if failure.exit == Exit::Interrupted => {
                 Err(failure.with_hint(format!("the sites wait until you resume the study with `{again}`")))
             }

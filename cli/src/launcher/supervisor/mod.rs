@@ -35,8 +35,8 @@ use crate::run_dir::{PLAN_FILE, read_plan};
 use crate::ui::format::pluralize;
 use crate::ui::progress::ProgressReporter;
 use final_checkpoint::FinalCheckpoint;
-pub(super) use monitor::until;
-use monitor::{MonitorEvent, RunMonitor, or_never};
+use monitor::{MonitorEvent, RunMonitor};
+pub(crate) use monitor::{or_never, until};
 pub(super) use shutdown::RunOutcome;
 use target::Target;
 
@@ -146,10 +146,7 @@ impl Supervisor {
     /// # Errors
     /// If the run fails or is interrupted. In every case, `shut_down` must follow.
     pub(super) async fn run(&mut self, interrupts: &mut Interrupts) -> Outcome<()> {
-        tokio::select! {
-            started = self.processes.start_coordinator(&self.observer) => started?,
-            () = interrupts.next() => return Err(interrupted()),
-        }
+        interrupts.race(self.processes.start_coordinator(&self.observer)).await??;
         let _history = (self.plan.checkpoints.keep == KEEP_ALL).then(|| {
             ModelWriter::start(self.processes.directory(), self.processes.coordinator(), &self.observer)
         });

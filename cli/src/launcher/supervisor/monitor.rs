@@ -209,7 +209,8 @@ pub(crate) async fn until(deadline: Option<Instant>) {
     or_never(deadline.map(sleep_until)).await;
 }
 
-pub(super) async fn or_never<F: Future>(future: Option<F>) -> F::Output {
+/// Waits for the future, or forever if there is none.
+pub(crate) async fn or_never<F: Future>(future: Option<F>) -> F::Output {
     match future {
         Some(future) => future.await,
         None => pending().await,

@@ -58,10 +58,7 @@ impl Supervisor {
                 FinalCheckpoint::Abandoned => children.kill().await,
                 // A scheduler has signaled the servers too, and they are already ending the run.
                 FinalCheckpoint::Pending(..) if self.monitor.has_failed() => {
-                    tokio::select! {
-                        _ = children.wait_all(EXIT_TIMEOUT) => {}
-                        () = interrupts.next() => {}
-                    }
+                    _ = interrupts.race(children.wait_all(EXIT_TIMEOUT)).await;
                 }
                 FinalCheckpoint::NotRequested if !stops_at_checkpoint => {}
                 // Server 0 can end the run cleanly only while the other processes are still there.
@@ -85,11 +82,9 @@ impl Supervisor {
             self.monitor.evaluator().filter(|_| self.options.evaluation == EvalTiming::Deferred)
         {
             evaluator.stop_fetching();
-            tokio::select! {
-                event = evaluator.next() => if matches!(event, None | Some(EvalEvent::Evaluated(..))) {
-                    self.on_evaluator(event)?;
-                },
-                () = interrupts.next() => return Err(interrupted()),
+            let event = interrupts.race(evaluator.next()).await?;
+            if matches!(event, None | Some(EvalEvent::Evaluated(..))) {
+                self.on_evaluator(event)?;
             }
         }
         Ok(())
@@ -147,10 +142,7 @@ impl Supervisor {
     /// There is no timeout, because a script may do anything with the final model.
     async fn wait_for_scripts(&mut self, interrupts: &mut Interrupts) -> Outcome<()> {
         while !self.processes.children.has_only_evaluator() {
-            let exited = tokio::select! {
-                exited = self.processes.children.next_exit() => exited,
-                () = interrupts.next() => return Err(interrupted()),
-            };
+            let exited = interrupts.race(self.processes.children.next_exit()).await?;
             if exited.role == Role::Observer {
                 self.on_possible_evaluator_exit(&exited);
             } else if !exited.status.success() && !self.processes.wants_restart(exited.role) {
