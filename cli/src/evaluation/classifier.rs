@@ -1,7 +1,6 @@
 //! Evaluates and applies a dense classifier, during its run and afterwards.
 
 use std::path::Path;
-use std::sync::Arc;
 
 use windlass_common::exit::Exit;
 use windlass_common::plan::Plan;
@@ -59,7 +58,7 @@ impl SavedModel for Classifier {
         Ok(TestResults {
             metrics: scorer.metrics(&self.0, all_cores()).or_exit(Exit::System)?,
             examples: scorer.test().len() as u64,
-            by_class: scorer.score_classes(&self.0, all_cores()).or_exit(Exit::System)?,
+            by_class: scorer.score_classes(&self.0).or_exit(Exit::System)?,
             unknown: None,
             has_changed,
         })
@@ -106,20 +105,16 @@ impl RunData for Scorer {
         )
     }
 
-    fn evaluate_on_all_cores(&self, parameters: &Arc<Vec<f32>>) -> Result<Metrics, String> {
-        self.metrics(parameters, all_cores()).map_err(|error| error.to_string())
-    }
-
     fn labels(&self) -> Labels {
         Labels::Classes(self.label_counts())
     }
 
     fn prediction_counts(&self, file: &Path, plan: &Plan) -> Option<Vec<u64>> {
-        self.count_predictions(&model_file::load(file, plan).ok()?, all_cores()).ok()
+        self.count_predictions(&model_file::load(file, plan).ok()?).ok()
     }
 
     fn split(&self) -> Option<&ClientSplit> {
-        self.client_split()
+        self.split.as_ref()
     }
 
     fn bytes(&self) -> (u64, u64) {

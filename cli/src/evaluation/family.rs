@@ -10,7 +10,7 @@ use windlass_common::records::Metrics;
 use windlass_worker::models::{EvalMetrics, HashedModel, MatrixFactorization};
 
 use super::evaluator::EvalBackend;
-use super::scorer::{ClientSplit, Scorer};
+use super::scorer::{ClientSplit, Scorer, all_cores};
 use crate::error::Outcome;
 
 /// The kinds of model, which differ in how they hold their data and their parameters.
@@ -81,14 +81,6 @@ pub(crate) trait RunData: EvalBackend + Debug {
     /// If a file is unreadable, or does not match the plan.
     fn evaluate_file(&self, file: &Path, plan: &Plan, known: Option<Metrics>) -> Outcome<Metrics>;
 
-    /// Like [`evaluate`](EvalBackend::evaluate), when training needs no core.
-    ///
-    /// # Errors
-    /// Says why there are no metrics.
-    fn evaluate_on_all_cores(&self, parameters: &Arc<Vec<f32>>) -> Result<Metrics, String> {
-        self.evaluate(parameters)
-    }
-
     /// The labels of the examples that the final model is evaluated on.
     fn labels(&self) -> Labels;
 
@@ -114,12 +106,13 @@ pub(crate) trait RunData: EvalBackend + Debug {
     }
 }
 
-/// Evaluates a built-in model on all cores.
+/// Evaluates a built-in model when training needs no core. A dense model then uses all of them.
 pub(crate) struct OnAllCores(pub(crate) Arc<dyn RunData>);
 
 impl EvalBackend for OnAllCores {
     fn evaluate(&self, parameters: &Arc<Vec<f32>>) -> Result<Metrics, String> {
-        self.0.evaluate_on_all_cores(parameters)
+        let Some(scorer) = self.0.in_memory() else { return self.0.evaluate(parameters) };
+        scorer.metrics(parameters, all_cores()).map_err(|error| error.to_string())
     }
 
     fn rows(&self) -> Vec<(TableId, &[u64])> {

@@ -42,7 +42,7 @@ pub(crate) struct Scorer {
     model: String,
     test: Dataset,
     train: Dataset,
-    split: Option<ClientSplit>,
+    pub(super) split: Option<ClientSplit>,
 }
 
 impl fmt::Debug for Scorer {
@@ -54,10 +54,6 @@ impl fmt::Debug for Scorer {
 impl Scorer {
     pub(crate) fn new(model: String, data: Data, split: Option<ClientSplit>) -> Self {
         Self { model, test: data.test, train: data.train, split }
-    }
-
-    pub(super) fn client_split(&self) -> Option<&ClientSplit> {
-        self.split.as_ref()
     }
 
     /// The training data.
@@ -97,15 +93,11 @@ impl Scorer {
     ///
     /// # Errors
     /// If the model cannot be built.
-    pub(crate) fn score_classes(
-        &self,
-        parameters: &[f32],
-        threads: usize,
-    ) -> Result<Vec<EvalMetrics>, ModelError> {
+    pub(crate) fn score_classes(&self, parameters: &[f32]) -> Result<Vec<EvalMetrics>, ModelError> {
         let mut members = vec![Vec::new(); self.test.classes()];
         (0..).zip(self.test.labels()).for_each(|(example, &class)| members[class as usize].push(example));
         let state = || by_name(&self.model).map(|model| (model, BatchBuffer::default()));
-        in_parallel(threads, members.len(), state, |(model, gathered), class| {
+        in_parallel(all_cores(), members.len(), state, |(model, gathered), class| {
             let mut sum = EvalMetrics::default();
             for examples in members[class].chunks(CHUNK) {
                 self.test.gather(examples, gathered);
@@ -145,7 +137,7 @@ impl Scorer {
     }
 
     /// The number of test examples of each class.
-    pub(super) fn label_counts(&self) -> Vec<u64> {
+    pub(crate) fn label_counts(&self) -> Vec<u64> {
         self.count_classes(self.test.labels().iter().map(|&label| label as usize))
     }
 
@@ -153,20 +145,11 @@ impl Scorer {
     ///
     /// # Errors
     /// If the model cannot be built.
-    pub(super) fn count_predictions(
-        &self,
-        parameters: &[f32],
-        threads: usize,
-    ) -> Result<Vec<u64>, ModelError> {
+    pub(super) fn count_predictions(&self, parameters: &[f32]) -> Result<Vec<u64>, ModelError> {
         let likeliest = |row: &[f32]| {
             (1..row.len()).fold(0, |best, class| if row[class] > row[best] { class } else { best })
         };
-        Ok(self.count_classes(self.map_probabilities(parameters, threads, likeliest)?.into_iter()))
-    }
-
-    /// The accuracy of always predicting the most common class of the test set.
-    pub(crate) fn majority_accuracy(&self) -> f64 {
-        self.label_counts().into_iter().max().unwrap_or(0) as f64 / self.test.len() as f64
+        Ok(self.count_classes(self.map_probabilities(parameters, all_cores(), likeliest)?.into_iter()))
     }
 
     fn count_classes(&self, classes: impl Iterator<Item = usize>) -> Vec<u64> {

@@ -30,12 +30,11 @@ use crate::config::{OF_SEVERAL_WORKERS, script_name};
 use crate::error::{Failure, Outcome};
 use crate::evaluation::dataset::is_built_in;
 use crate::evaluation::family::RunData;
-use crate::evaluation::scorer::Scorer;
 use crate::run_dir::is_script_plan;
 use crate::ui::format::percent;
 use crate::ui::shell;
 use crate::ui::summary::overrun_warning;
-use crate::ui::warnings::unreported_metric;
+use crate::ui::warnings::{majority_fraction, unreported_metric};
 use datasets::Datasets;
 pub(crate) use files::write;
 pub(crate) use logged::VALIDATION_PREFIX;
@@ -295,7 +294,7 @@ fn run_result(run: &mut Run, target: Option<f64>, datasets: &mut Datasets) -> Ru
         Run::Recorded(record) => {
             let scorer = datasets.of(&record.plan);
             record.evaluate_final_model(scorer);
-            record.result(target, scorer.ok().map(Scorer::majority_accuracy))
+            record.result(target, scorer.ok().map(|scorer| majority_fraction(&scorer.label_counts())))
         }
         Run::NotStarted { seed, reason } => RunResult {
             seed: *seed,
