@@ -71,7 +71,7 @@ pub(super) async fn run(flags: &JoinFlags, given: Given, started: SystemTime) ->
     shared::clear(run);
     let start = match run.join(PLAN_FILE).exists() && !aborted_start::exists(run) {
         true => Start::Resume(run.to_owned()),
-        false => Start::New { name: None, directory: Some(run.to_owned()) },
+        false => Start::New { name: None, directory: Some(run.to_owned()), planned: None },
     };
     let training = train::launch(&config, start, options, flags.train.dashboard, &mut interrupts);
     let Err(failure) = notices::show_during(&node, &config, run, training).await else {

@@ -40,7 +40,9 @@ pub(super) async fn run(
 ) -> Outcome<()> {
     let start = match &flags.resume {
         Some(directory) => Start::Resume(directory.clone()),
-        None => Start::New { name: flags.source.name.clone(), directory: flags.run_dir.clone() },
+        None => {
+            Start::New { name: flags.source.name.clone(), directory: flags.run_dir.clone(), planned: None }
+        }
     };
     config.nodes = cluster.iter().flat_map(|cluster| cluster.nodes()).collect();
     let config = config.with_init_from(flags.init_from.clone());
@@ -58,7 +60,7 @@ pub(super) async fn launch(
 ) -> Outcome<()> {
     let (started, is_json, is_quiet) = (options.started, options.json, options.quiet);
     // A command that names its run directory cannot be repeated as it is, because the directory is then taken.
-    let is_repeatable = matches!(start, Start::New { name: None, directory: None });
+    let is_repeatable = matches!(start, Start::New { name: None, directory: None, .. });
     let is_resumed = matches!(start, Start::Resume(_));
     let (has_target, unstored) = (options.target.is_some(), options.unstored_arguments());
     let run = launcher::prepare(config, start, options, interrupts).await?;

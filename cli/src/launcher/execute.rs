@@ -7,15 +7,14 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 use windlass_common::exit::{Exit, FailureKind};
-use windlass_common::ids::ServerId;
 use windlass_common::plan::Plan;
 use windlass_common::records::{LauncherSummary, Summary};
 use windlass_process::CpuTicks;
-use windlass_transport::{Identity, Role};
+use windlass_transport::Identity;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::finish;
-use super::identities::Identities;
+use super::identities::{Identities, roles};
 use super::options::LaunchOptions;
 use super::prepare::PreparedRun;
 use super::processes::Processes;
@@ -35,7 +34,7 @@ impl PreparedRun {
     /// # Errors
     /// If the run fails or is interrupted. The hint says how to resume it, if that is possible.
     pub(crate) async fn execute(self, interrupts: &mut Interrupts) -> Outcome<Summary> {
-        let Self { planned, directory, config, options, programs, script, checkpoints, resumed, .. } = self;
+        let Self { planned, directory, config, options, programs, script, resumed } = self;
         let (plan, ticks) = (&planned.plan, CpuTicks::now());
         let script_hash = config.workload.script().and_then(hash_sources);
         finish::write_clients_file(&planned, &directory);
@@ -54,9 +53,8 @@ impl PreparedRun {
             }
             None => planned.data.clone().map(|data| data as _),
         };
-        let processes =
-            Processes::new(&planned.plan, node_spec, &directory, programs, script, checkpoints, &options)?
-                .with_rule(config.rule_source());
+        let processes = Processes::new(plan, node_spec, &directory, programs, script, &options)?
+            .with_rule(config.rule_source());
         let evaluations = resumed.as_ref().map(|earlier| earlier.evaluations.clone());
         let earlier = resumed.unwrap_or_default();
         let mut supervisor =
@@ -132,9 +130,8 @@ fn hash_sources(command: &[OsString]) -> Option<String> {
 fn all_processes(plan: &Plan) -> Outcome<(NodeSpec, Identity)> {
     let cluster = &plan.cluster;
     let (identities, observer) = Identities::temporary(&plan.name, cluster.servers, cluster.workers_max())?;
-    let servers = (0..cluster.servers).map(|n| Role::Server(ServerId(n)));
     let spec = NodeSpec {
-        roles: servers.chain(cluster.worker_ids().map(Role::Worker)).collect(),
+        roles: roles(cluster.servers, cluster.workers).collect(),
         identities,
         listen: (Ipv4Addr::LOCALHOST, 0).into(),
         host: None,

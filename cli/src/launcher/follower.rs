@@ -134,7 +134,7 @@ async fn set_up(
         spec.data = config.data_path()?;
         spec.model_copy = node.model_copy(directory).filter(|_| plan.is_federation());
     }
-    Ok((Processes::new(&plan, spec, directory, programs, script, None, options)?, plan))
+    Ok((Processes::new(&plan, spec, directory, programs, script, options)?, plan))
 }
 
 /// The plan as far as this rank can work it out alone.

@@ -14,9 +14,8 @@ use crate::hosts::Cluster;
 #[derive(Debug)]
 pub(crate) enum Start {
     /// A new run. Its name and directory default to each other, or to a numbered name under `runs/`.
-    New { name: Option<String>, directory: Option<PathBuf> },
-    /// A new run of a built-in model that the caller has already planned, which saves loading the data again.
-    Planned { planned: Box<Planned>, directory: PathBuf },
+    /// The caller may already have planned that of a built-in model, which saves loading the data again.
+    New { name: Option<String>, directory: Option<PathBuf>, planned: Option<Box<Planned>> },
     /// The run in this directory resumes.
     Resume(PathBuf),
 }
@@ -24,7 +23,7 @@ pub(crate) enum Start {
 /// The settings of the launcher.
 #[derive(Clone, Debug)]
 pub(crate) struct LaunchOptions {
-    /// Where to store checkpoints, if not in the run directory.
+    /// Where to store checkpoints, if not in the run directory. Preparing a run resolves this to its own location.
     pub(crate) checkpoints: Option<String>,
     /// How many times each process may be restarted.
     pub(crate) restarts: u32,

@@ -33,8 +33,6 @@ pub(crate) struct PreparedRun {
     pub(super) options: LaunchOptions,
     pub(super) programs: Programs,
     pub(super) script: Option<ScriptWorkers>,
-    /// Where checkpoints are stored, if not in the run directory.
-    pub(super) checkpoints: Option<String>,
     /// What the earlier launches have recorded, if the run resumes.
     pub(super) resumed: Option<LauncherSummary>,
 }
@@ -57,13 +55,9 @@ pub(crate) async fn prepare(
     // The script's workers stay here until the run takes them over.
     let mut script = None;
     let prepared = match start {
-        Start::New { name, directory } => {
+        Start::New { name, directory, planned } => {
             let location = RunLocation::new(name.as_deref(), directory.as_deref(), &config.base_name())?;
-            start_new(config, &location, None, options, &mut script, interrupts).await
-        }
-        Start::Planned { planned, directory } => {
-            let location = RunLocation::new(None, Some(&directory), "")?;
-            start_new(config, &location, Some(*planned), options, &mut script, interrupts).await
+            start_new(config, &location, planned, options, &mut script, interrupts).await
         }
         Start::Resume(directory) => resume(config, directory, options, &mut script, interrupts).await,
     };
@@ -77,8 +71,8 @@ pub(crate) async fn prepare(
 async fn start_new(
     config: &RunConfig,
     location: &RunLocation,
-    planned: Option<Planned>,
-    options: LaunchOptions,
+    planned: Option<Box<Planned>>,
+    mut options: LaunchOptions,
     script: &mut Option<ScriptWorkers>,
     interrupts: &mut Interrupts,
 ) -> Outcome<PreparedRun> {
@@ -112,7 +106,7 @@ async fn start_new(
     }
     let (model_spec, declared) = split(declared);
     let mut planned = match planned {
-        Some(planned) => planned,
+        Some(planned) => *planned,
         None => {
             let (config, spec) = (config.clone(), model_spec.clone());
             interrupts.run_blocking(move || config.plan(&draft.name, spec.as_ref())).await?
@@ -136,7 +130,7 @@ async fn start_new(
     let initial = initial_model.map(load).transpose()?.or(declared);
     let initial = initial.filter(|_| !plan.is_process_group());
     piped_data::save(plan, &directory)?;
-    let checkpoints = aborted_start::guard(&directory, || {
+    options.checkpoints = aborted_start::guard(&directory, || {
         run_dir::write_whole(&directory, PLAN_FILE, &plan.to_text())?;
         let checkpoints = claim_checkpoints(&options, &directory, &plan.name)?;
         if let Some(initial) = initial {
@@ -145,23 +139,14 @@ async fn start_new(
         Ok(checkpoints)
     })?;
     let config = config.clone();
-    Ok(PreparedRun {
-        planned,
-        directory,
-        config,
-        options,
-        programs,
-        script: script.take(),
-        checkpoints,
-        resumed: None,
-    })
+    Ok(PreparedRun { planned, directory, config, options, programs, script: script.take(), resumed: None })
 }
 
 /// The directory is left unchanged if the flags, the data or the model are wrong.
 async fn resume(
     config: &RunConfig,
     directory: PathBuf,
-    options: LaunchOptions,
+    mut options: LaunchOptions,
     script: &mut Option<ScriptWorkers>,
     interrupts: &mut Interrupts,
 ) -> Outcome<PreparedRun> {
@@ -210,12 +195,12 @@ async fn resume(
     run_dir::privacy::check_releases(&directory, &planned.plan)?;
     let summary = summary::read(&directory).ok().flatten().unwrap_or_default();
     let checkpoints = claim_checkpoints(&options, &directory, &planned.plan.name)?;
-    let checkpoints = checkpoints.or_else(|| windlass_ps::checkpoint_location(&directory));
+    options.checkpoints = checkpoints.or_else(|| windlass_ps::checkpoint_location(&directory));
     if is_finished {
         let loaded = declared.filter(|_| planned.plan.training.share.is_some());
         initial_state::extend_finished_run(
             &directory,
-            checkpoints.as_deref(),
+            options.checkpoints.as_deref(),
             &planned.plan,
             &summary,
             loaded,
@@ -226,16 +211,7 @@ async fn resume(
     discovery::clear(&directory);
     run_dir::write_whole(&directory, PLAN_FILE, &planned.plan.to_text())?;
     let (config, resumed) = (config.clone(), Some(summary.launcher));
-    Ok(PreparedRun {
-        planned,
-        directory,
-        config,
-        options,
-        programs,
-        script: script.take(),
-        checkpoints,
-        resumed,
-    })
+    Ok(PreparedRun { planned, directory, config, options, programs, script: script.take(), resumed })
 }
 
 fn split(declared: Option<Declared>) -> (Option<ModelSpec>, Option<InitialState>) {

@@ -73,7 +73,6 @@ impl Processes {
         directory: &Path,
         programs: Programs,
         script: Option<ScriptWorkers>,
-        checkpoints: Option<String>,
         options: &LaunchOptions,
     ) -> Outcome<Self> {
         let (children, script) = match script {
@@ -91,7 +90,7 @@ impl Processes {
             directory: directory.to_owned(),
             connect_timeout_s: options.connect_timeout_s,
             environment: options.node.iter().flat_map(Node::environment).collect(),
-            checkpoints,
+            checkpoints: options.checkpoints.clone(),
             rule: None,
             modules_file: options.modules_file.clone(),
             coordinator_address: None,

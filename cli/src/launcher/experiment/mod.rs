@@ -93,10 +93,8 @@ impl Experiment {
             }
         }
         let directory = cache::free_directory(&self.directory).await?;
-        let start = match planned {
-            Some(planned) => Start::Planned { planned: Box::new(planned), directory: directory.clone() },
-            None => Start::New { name: None, directory: Some(directory.clone()) },
-        };
+        let start =
+            Start::New { name: None, directory: Some(directory.clone()), planned: planned.map(Box::new) };
         let modules = ImportedModules::new()?;
         self.collect(CollectionStep::Begin(directory.clone()), interrupts).await?;
         let ended = self.launch(start, self.options(modules.file(), overlap), interrupts).await;
