@@ -5,8 +5,7 @@ use windlass_common::exit::Exit;
 use crate::args::{DescribeFlags, Given, ModeName, default_training_flags};
 use crate::config::{RunConfig, SCRIPT_LR, Workload, placeholders};
 use crate::error::{Failure, OrExit, Outcome};
-use crate::launcher::script;
-use crate::launcher::signals::Interrupts;
+use crate::launcher::script::{self, ScriptOptions};
 use crate::launcher::study::description;
 use crate::run_dir::script_result::STATE_DICT_FILE;
 use crate::ui::format::pluralize;
@@ -28,10 +27,8 @@ pub(super) async fn run(mut flags: DescribeFlags) -> Outcome<()> {
     let draft = RunConfig::without_checkpoints(workload, settings, Given::default()).draft("study")?;
     let directory =
         tempfile::tempdir().or_fail(Exit::System, "could not create a directory for the script's files")?;
-    let processes = flags.processes.nproc_per_worker;
-    let declared =
-        script::describe(&flags.command, processes, &draft, directory.path(), &mut Interrupts::listen()?)
-            .await?;
+    let options = ScriptOptions::for_site(0, flags.processes.nproc_per_worker).starting(None);
+    let declared = script::inspect(&flags.command, &draft, directory.path(), options).await?;
     description::write(&flags.out, &declared, &directory.path().join(STATE_DICT_FILE))?;
     let parameters = pluralize(declared.spec.parameter_count().unwrap_or_default(), "parameter");
     print(&format!("wrote a model of {parameters} to {out}\n"))

@@ -12,8 +12,7 @@ use windlass_common::plan::{Partition, Plan};
 use crate::args::{Given, PlanFlags};
 use crate::config::{Memory, Planned, RunConfig};
 use crate::error::{Failure, OrExit, Outcome};
-use crate::launcher::script;
-use crate::launcher::signals::Interrupts;
+use crate::launcher::script::{self, ScriptOptions};
 use crate::ui::format::{pluralize, with_commas};
 
 /// Runs `windlass plan`, which checks the flags as `windlass train` does.
@@ -29,11 +28,11 @@ pub(super) async fn run(flags: &PlanFlags, given: Given) -> Outcome<()> {
             .with_hint("run a script on several nodes with `windlass join RUN -- COMMAND`"));
         }
         Some(command) => {
-            let processes = config.settings.cluster.processes.nproc_per_worker;
-            Some(
-                script::inspect(command, processes, &config.draft(&name)?, &mut Interrupts::listen()?)
-                    .await?,
-            )
+            let nproc_per_worker = config.settings.cluster.processes.nproc_per_worker;
+            let options = ScriptOptions { nproc_per_worker, ..ScriptOptions::default() };
+            let logs = tempfile::tempdir()
+                .or_fail(Exit::System, "could not create a directory for the script's logs")?;
+            Some(script::inspect(command, &config.draft(&name)?, logs.path(), options).await?.spec)
         }
         None => None,
     };

@@ -169,7 +169,10 @@ async fn resume(
         let script_options = match is_finished {
             true => ScriptOptions::new(&options).extending(&directory),
             // `windlass join` repeats `--init-from`. The file may be gone, since the checkpoints have replaced it.
-            false => ScriptOptions::new(&options).with_init_from(config.initial_model_file().ok().flatten()),
+            false => ScriptOptions {
+                init_from: config.initial_model_file().ok().flatten(),
+                ..ScriptOptions::new(&options)
+            },
         };
         let (workers, model) =
             ScriptWorkers::start(command, &draft, &directory, script_options, interrupts).await?;

@@ -52,7 +52,7 @@ use crate::run_dir::{self, MODEL_FILE};
 use crate::ui::remark_once;
 use evaluator::ScriptEvaluator;
 use hello::Hello;
-pub(super) use options::ScriptOptions;
+pub(crate) use options::ScriptOptions;
 use requests::Requests;
 pub(super) use setup::ScriptSetup;
 pub(super) use socket::Admission;
@@ -394,45 +394,21 @@ fn preserve(result: &Path, directory: &Path) -> Outcome<PathBuf> {
     Ok(preserved)
 }
 
-/// Runs one worker of a script just long enough to learn its model.
+/// Runs one worker of a script just long enough to learn its model. Its logs go to `directory`, where a site also
+/// leaves the tensors that are not variables.
 ///
 /// # Errors
 /// If the script exits before it joins, or on an interruption.
 pub(crate) async fn inspect(
     command: &[OsString],
-    nproc_per_worker: Option<u32>,
-    draft: &Plan,
-    interrupts: &mut Interrupts,
-) -> Outcome<ModelSpec> {
-    let logs =
-        tempfile::tempdir().or_fail(Exit::System, "could not create a directory for the script's logs")?;
-    let options = ScriptOptions { nproc_per_worker, is_inspected: true, ..ScriptOptions::default() };
-    let mut workers = ScriptWorkers::new(command, draft, logs.path(), options)?;
-    let declared = workers.declare(interrupts).await?;
-    workers.children.kill().await;
-    Ok(declared.spec)
-}
-
-/// Runs a script as a site, just long enough to get its initial model. It leaves the tensors that are not variables
-/// in `directory`.
-///
-/// # Errors
-/// As [`inspect`].
-pub(crate) async fn describe(
-    command: &[OsString],
-    nproc_per_worker: Option<u32>,
     draft: &Plan,
     directory: &Path,
-    interrupts: &mut Interrupts,
+    options: ScriptOptions,
 ) -> Outcome<Declared> {
-    let (mut workers, declared) = ScriptWorkers::start(
-        command,
-        draft,
-        directory,
-        ScriptOptions::for_site(0, nproc_per_worker).starting(None),
-        interrupts,
-    )
-    .await?;
+    let interrupts = &mut Interrupts::listen()?;
+    let mut workers =
+        ScriptWorkers::new(command, draft, directory, ScriptOptions { is_inspected: true, ..options })?;
+    let declared = workers.declare(interrupts).await?;
     workers.children.kill().await;
     Ok(declared)
 }

@@ -15,27 +15,29 @@ use crate::run_dir::MODEL_FILE;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ScriptOptions {
     /// The model file that the script starts from.
-    pub(super) init_from: Option<PathBuf>,
+    pub(crate) init_from: Option<PathBuf>,
     /// Whether this launch extends a finished run, whose result is `init_from`.
-    pub(super) extends: bool,
+    pub(crate) extends: bool,
     /// Whether the servers start from the parameters that the script declares.
-    pub(super) sends_parameters: bool,
-    pub(super) node: Option<Node>,
-    pub(super) cluster: Option<Arc<Cluster>>,
-    pub(super) restarts: u32,
-    pub(super) nproc_per_worker: Option<u32>,
-    pub(super) overlap: OverlapRequest,
-    pub(super) modules_file: Option<PathBuf>,
-    pub(super) client_updates: Option<u64>,
-    pub(super) is_compared: bool,
+    pub(crate) sends_parameters: bool,
+    pub(crate) node: Option<Node>,
+    pub(crate) cluster: Option<Arc<Cluster>>,
+    pub(crate) restarts: u32,
+    pub(crate) nproc_per_worker: Option<u32>,
+    pub(crate) overlap: OverlapRequest,
+    pub(crate) modules_file: Option<PathBuf>,
+    pub(crate) client_updates: Option<u64>,
+    pub(crate) is_compared: bool,
     /// Whether the script is a site of a study, or is described for one. It then sees no other worker.
-    pub(super) is_site: bool,
+    pub(crate) is_site: bool,
     /// Whether only worker 0 runs, until it declares its model.
-    pub(super) is_inspected: bool,
-    /// The value of a site's `--min-rows`.
-    pub(super) rows_min: u64,
-    pub(super) site_directory: Option<PathBuf>,
-    pub(super) models_to_validate: Vec<(u64, PathBuf)>,
+    pub(crate) is_inspected: bool,
+    /// The value of a site's `--min-rows`. Statistics of fewer rows are withheld.
+    pub(crate) rows_min: u64,
+    /// The directory for what a site retains from one run to the next.
+    pub(crate) site_directory: Option<PathBuf>,
+    /// The rounds and the files of the models that a site's script validates, instead of training.
+    pub(crate) models_to_validate: Vec<(u64, PathBuf)>,
 }
 
 impl ScriptOptions {
@@ -69,26 +71,6 @@ impl ScriptOptions {
     /// The options of the script of a site.
     pub(crate) fn for_site(restarts: u32, nproc_per_worker: Option<u32>) -> Self {
         Self { restarts, nproc_per_worker, is_site: true, ..Self::default() }
-    }
-
-    /// Names the directory for what a site retains from one run to the next.
-    pub(crate) fn with_site_directory(self, directory: &Path) -> Self {
-        Self { site_directory: Some(directory.to_owned()), ..self }
-    }
-
-    /// Has a site's script validate these model files of these rounds, instead of training.
-    pub(crate) fn validating(self, models_to_validate: Vec<(u64, PathBuf)>) -> Self {
-        Self { models_to_validate, ..self }
-    }
-
-    /// Withholds statistics of fewer rows.
-    pub(crate) fn with_rows_min(self, rows_min: u64) -> Self {
-        Self { rows_min, ..self }
-    }
-
-    /// Starts from this model file, if there is one.
-    pub(crate) fn with_init_from(self, init_from: Option<PathBuf>) -> Self {
-        Self { init_from, ..self }
     }
 
     /// Starts a new run, from this model file or else from the script's own parameters.

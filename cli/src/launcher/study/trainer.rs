@@ -55,9 +55,11 @@ impl Trainer {
                 (Children::new(directory)?, Source::BuiltIn(built_in(admission, data.clone(), flags)?))
             }
             None => {
-                let options = ScriptOptions::for_site(flags.restarts, flags.processes.nproc_per_worker)
-                    .with_site_directory(root)
-                    .with_rows_min(flags.min_rows);
+                let options = ScriptOptions {
+                    site_directory: Some(root.to_owned()),
+                    rows_min: flags.min_rows,
+                    ..ScriptOptions::for_site(flags.restarts, flags.processes.nproc_per_worker)
+                };
                 let ScriptWorkers { children, script } =
                     ScriptWorkers::new(&command_for(plan, flags)?, plan, directory, options)?;
                 script.admit_site(WORKER, admission);
@@ -72,10 +74,12 @@ impl Trainer {
         plan: &Plan,
         directory: &Path,
         flags: &SiteFlags,
-        models: Vec<(u64, PathBuf)>,
+        models_to_validate: Vec<(u64, PathBuf)>,
     ) -> Outcome<Self> {
-        let options =
-            ScriptOptions::for_site(flags.restarts, flags.processes.nproc_per_worker).validating(models);
+        let options = ScriptOptions {
+            models_to_validate,
+            ..ScriptOptions::for_site(flags.restarts, flags.processes.nproc_per_worker)
+        };
         let ScriptWorkers { children, script } =
             ScriptWorkers::new(&command_for(plan, flags)?, plan, directory, options)?;
         Ok(Self { children, source: Source::Script(Box::new(script)), restarts_left: flags.restarts })
