@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use rustix::process::Signal;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::{ChildStdin, Command};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use windlass_common::exit::Exit;
 use windlass_transport::Role;
 
@@ -30,6 +30,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub(super) struct Child {
     signals: mpsc::UnboundedSender<Signal>,
+    /// Closed when the exit has been reported.
+    pub(super) lifeline: watch::Sender<()>,
     /// Never written to. It closes however the launcher ends, which tells servers and workers to exit.
     _stdin: Option<ChildStdin>,
 }
@@ -134,7 +136,7 @@ pub(super) fn start(
             let _ = exits.send(Exited { role, host, pid, status, last_lines });
         }
     });
-    Ok((Child { signals, _stdin: stdin }, first_line))
+    Ok((Child { signals, lifeline: watch::Sender::default(), _stdin: stdin }, first_line))
 }
 
 fn start_remote(
@@ -168,7 +170,7 @@ fn start_remote(
         [out, errors].into_iter().for_each(Output::end);
         let _ = exits.send(Exited { role, host, pid, status, last_lines: log.lock().tail.lines() });
     });
-    Child { signals, _stdin: None }
+    Child { signals, lifeline: watch::Sender::default(), _stdin: None }
 }
 
 /// Copies a stream to the log, and to `echo`, as it arrives.

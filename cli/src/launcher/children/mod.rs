@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use rustix::process::Signal;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot};
 use windlass_transport::Role;
 
 use crate::error::Outcome;
@@ -24,8 +24,6 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(3);
 /// The running child processes, at most one per role.
 pub(super) struct Children {
     running: BTreeMap<Role, Child>,
-    /// Closed when the process in that role has exited.
-    lifelines: BTreeMap<Role, watch::Sender<()>>,
     run_directory: PathBuf,
     exits: mpsc::UnboundedReceiver<Exited>,
     exit_sender: mpsc::UnboundedSender<Exited>,
@@ -37,13 +35,7 @@ impl Children {
         run_dir::create(&run_directory.join(LOGS))?;
         // Each process sends one message, so the channel needs no bound.
         let (exit_sender, exits) = mpsc::unbounded_channel();
-        Ok(Self {
-            running: BTreeMap::new(),
-            lifelines: BTreeMap::new(),
-            run_directory: run_directory.to_owned(),
-            exits,
-            exit_sender,
-        })
+        Ok(Self { running: BTreeMap::new(), run_directory: run_directory.to_owned(), exits, exit_sender })
     }
 
     /// Starts a process. The receiver gets the first line of its standard output.
@@ -51,7 +43,6 @@ impl Children {
         let log = log_file(&self.run_directory, role);
         let (child, first_line) = child::start(role, program, &log, self.exit_sender.clone())?;
         self.running.insert(role, child);
-        self.lifelines.insert(role, watch::Sender::new(()));
         Ok(first_line)
     }
 
@@ -59,13 +50,12 @@ impl Children {
     pub(super) async fn next_exit(&mut self) -> Exited {
         let exited = self.exits.recv().await.expect("this value holds a sender");
         self.running.remove(&exited.role);
-        self.lifelines.remove(&exited.role);
         exited
     }
 
     /// Resolves once [`next_exit`](Self::next_exit) has returned the process that now has this role.
     pub(super) fn exit_of(&self, role: Role) -> impl Future<Output = ()> + use<> {
-        let lifeline = self.lifelines.get(&role).map(watch::Sender::subscribe);
+        let lifeline = self.running.get(&role).map(|child| child.lifeline.subscribe());
         async move {
             if let Some(mut lifeline) = lifeline {
                 // Nothing is ever sent, so this ends with the error of a closed channel.
