@@ -25,6 +25,8 @@ pub(super) enum InitialState {
     Saved(Vec<f32>, Option<PathBuf>, Option<Factors>),
     /// The parameters and the opaque state that a script has sent, and the file with its embedding tables.
     Declared(Spool, Option<PathBuf>),
+    /// The parameters and the opaque state from the file of `windlass describe`.
+    Described([Vec<u8>; 2]),
 }
 
 impl InitialState {
@@ -41,6 +43,9 @@ impl InitialState {
         match self {
             Self::Saved(parameters, ..) => Ok([ByteSource::from_floats(parameters), ByteSource::Memory(&[])]),
             Self::Declared(spool, _) => spool.contents(),
+            Self::Described([parameters, state]) => {
+                Ok([ByteSource::Memory(parameters), ByteSource::Memory(state)])
+            }
         }
     }
 }
@@ -116,11 +121,13 @@ fn write(
     progress: InitialProgress,
 ) -> Outcome<()> {
     let default = directory.join(CHECKPOINTS_DIRECTORY).display().to_string();
+    let location = checkpoints.unwrap_or(&default);
     let problem = "could not write the initial parameters for the servers";
     let [parameters, state] = initial.contents().or_fail(Exit::System, problem)?;
     let (tables_file, factors) = match initial {
         InitialState::Saved(_, file, factors) => (file, *factors),
         InitialState::Declared(_, file) => (file, None),
+        InitialState::Described(_) => (&None, None),
     };
     let reader;
     let tables = match tables_file {
@@ -134,14 +141,6 @@ fn write(
         }
         None => Vec::new(),
     };
-    write_initial_checkpoint(
-        directory,
-        checkpoints.unwrap_or(&default),
-        plan,
-        parameters,
-        state,
-        tables,
-        progress,
-    )
-    .or_fail(Exit::System, problem)
+    write_initial_checkpoint(directory, location, plan, parameters, state, tables, progress)
+        .or_fail(Exit::System, problem)
 }

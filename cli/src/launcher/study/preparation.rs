@@ -2,7 +2,6 @@
 
 use std::path::{Path, PathBuf};
 
-use windlass_checkpoint::ByteSource;
 use windlass_common::codec::Codec;
 use windlass_common::exit::Exit;
 use windlass_common::plan::{Plan, UpdateRule};
@@ -14,9 +13,10 @@ use super::run_flags::RunFlags;
 use crate::args::ServeFlags;
 use crate::config::{privacy, study};
 use crate::error::{Failure, OrExit, Outcome};
+use crate::launcher::check_target_range;
+use crate::launcher::initial_state::{self, InitialState};
 use crate::launcher::signals::Interrupts;
-use crate::launcher::{check_target_range, initial_state};
-use crate::run_dir::{self, CHECKPOINTS_DIRECTORY, INITIAL_FILE, MODEL_FILE, PLAN_FILE, model_file};
+use crate::run_dir::{self, INITIAL_FILE, MODEL_FILE, PLAN_FILE, model_file};
 use crate::ui::remark;
 
 /// The plan of a new run, or that of an existing one with the settings that have changed. This writes nothing.
@@ -82,21 +82,11 @@ pub(super) fn start_from(
     directory: &Path,
     plan: &Plan,
 ) -> Outcome<()> {
-    let Some([parameters, state]) = description.map(Description::initial) else {
-        return initial_state::start_with(&initial_state::load(file, plan, plan)?, directory, None, plan);
+    let initial = match description {
+        Some(description) => InitialState::Described(description.initial()),
+        None => initial_state::load(file, plan, plan)?,
     };
-    let checkpoints = directory.join(CHECKPOINTS_DIRECTORY).display().to_string();
-    let (parameters, state) = (ByteSource::Memory(&parameters), ByteSource::Memory(&state));
-    windlass_ps::write_initial_checkpoint(
-        directory,
-        &checkpoints,
-        plan,
-        parameters,
-        state,
-        Vec::new(),
-        windlass_ps::InitialProgress::default(),
-    )
-    .or_fail(Exit::System, "could not write the initial parameters")
+    initial_state::start_with(&initial, directory, None, plan)
 }
 
 fn new_plan(name: &str, run: &RunFlags) -> Outcome<Plan> {
