@@ -6,7 +6,7 @@ use crate::args::{InviteFlags, RevokeFlags, SitesFlags};
 use crate::error::{Failure, Outcome};
 use crate::launcher::study::failure;
 use crate::run_dir::{PLAN_FILE, read_plan};
-use crate::ui::format::timestamp;
+use crate::ui::format::{table, timestamp};
 use crate::ui::{print, shell};
 
 /// Runs `windlass invite`.
@@ -41,25 +41,12 @@ pub(super) fn list(flags: &SitesFlags) -> Outcome<()> {
     if flags.history {
         let time = |at: u64| timestamp(at.saturating_mul(1_000_000));
         let row = |Action { at, who, what }| [at.map_or("-".into(), time), who, what];
-        return print(&table(
-            ["time", "who", "what"],
-            study.history().map_err(failure)?.into_iter().map(row),
-        ));
+        let rows = study.history().map_err(failure)?.into_iter().map(row);
+        return print(&table(["time", "who", "what"], 3, rows));
     }
     let roster = study.roster().map_err(failure)?;
     let rows = roster.invitees().iter().map(|invitee| row(invitee, roster.current_run()));
-    print(&table(["name", "role", "state", "key", "expires"], rows))
-}
-
-fn table<const N: usize>(heads: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
-    let rows = Vec::from_iter([heads.map(String::from)].into_iter().chain(rows));
-    let widths: [usize; N] =
-        std::array::from_fn(|column| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0));
-    let line = |row: &[String; N]| {
-        let cells = Vec::from_iter(row.iter().zip(widths).map(|(cell, width)| format!("{cell:width$}")));
-        cells.join("  ").trim_end().to_owned() + "\n"
-    };
-    rows.iter().map(line).collect()
+    print(&table(["name", "role", "state", "key", "expires"], 5, rows))
 }
 
 fn row(invitee: &Invitee, current_run: &str) -> [String; 5] {

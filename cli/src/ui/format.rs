@@ -1,4 +1,4 @@
-//! Formats numbers and timestamps for display. The number formats are shared with reports and the dashboard.
+//! Formats numbers, tables and timestamps for display. The number formats are shared with reports and the dashboard.
 
 use ::time::{Duration, UtcDateTime};
 pub(crate) use windlass_report::format::{
@@ -8,6 +8,23 @@ pub(crate) use windlass_report::format::{
 /// Formats a rating or its error with four decimals, or in scientific notation if that would lose its digits.
 pub(crate) fn rating(value: f64) -> String {
     if value != 0.0 && value.abs() < 0.01 { format!("{value:.3e}") } else { format!("{value:.4}") }
+}
+
+/// Lays out a table. The first `left` columns are aligned to the left, and the others to the right.
+pub(crate) fn table<const N: usize>(
+    heads: [&str; N],
+    left: usize,
+    rows: impl Iterator<Item = [String; N]>,
+) -> String {
+    let rows = Vec::from_iter([heads.map(String::from)].into_iter().chain(rows));
+    let widths: [usize; N] =
+        std::array::from_fn(|column| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0));
+    let pad = |(column, cell): (usize, &String)| {
+        let width = widths[column];
+        if column < left { format!("{cell:<width$}") } else { format!("{cell:>width$}") }
+    };
+    let lines = rows.iter().map(|row| Vec::from_iter(row.iter().enumerate().map(pad)).join("  "));
+    lines.map(|line| line.trim_end().to_owned() + "\n").collect()
 }
 
 /// Formats microseconds since the Unix epoch as a date and time in UTC.

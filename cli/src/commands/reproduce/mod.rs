@@ -13,7 +13,7 @@ use crate::launcher::experiment::Experiment;
 use crate::launcher::signals::Interrupts;
 use crate::reporting::RunRecord;
 use crate::run_dir;
-use crate::ui::format::{bytes, percent, time, with_commas};
+use crate::ui::format::{bytes, percent, pluralize, table, time, with_commas};
 use tables::Row;
 
 /// Clients of every experiment (McMahan et al. 2017, section 3).
@@ -126,53 +126,13 @@ fn best(trials: &[Trial]) -> Option<(&Trial, bool)> {
 
 fn report(flags: &ReproduceFlags, rows: &[Row], found: &[Vec<Trial>]) -> String {
     let mut text = format!(
-        "McMahan et al. 2017, table {}: rounds to the target, at the best learning rate of {} ({} run{} each)\n\n",
+        "McMahan et al. 2017, table {}: rounds to the target, at the best learning rate of {} ({} each)\n\n",
         flags.table,
         flags.grid.iter().map(f64::to_string).collect::<Vec<_>>().join(", "),
-        flags.seeds,
-        if flags.seeds == 1 { "" } else { "s" }
+        pluralize(flags.seeds, "run")
     );
-    let mut lines = vec![
-        ["cell", "paper", "here", "lr", "interior", "traffic", "gradients", "time"]
-            .map(String::from)
-            .to_vec(),
-    ];
-    for (row, trials) in rows.iter().zip(found) {
-        let paper = row.paper.map_or("-".into(), with_commas);
-        lines.push(match best(trials) {
-            Some((best, is_interior)) => {
-                let rounds: Vec<f64> = best.costs.iter().flatten().map(|c| c.steps).collect();
-                let spread = confidence_interval(&rounds)
-                    .map_or_else(String::new, |(_, half)| format!(" ± {half:.0}"));
-                vec![
-                    row.name(),
-                    paper,
-                    format!("{:.0}{spread}", best.mean(|c| c.steps)),
-                    best.lr.to_string(),
-                    if is_interior { "yes".into() } else { "no".into() },
-                    bytes(best.mean(Cost::wire_bytes)),
-                    with_commas(best.mean(|c| c.gradient_evaluations) as u64),
-                    time(best.mean(|c| c.seconds)),
-                ]
-            }
-            None => {
-                let most = trials.iter().map(|t| t.best_accuracy).fold(0.0, f64::max);
-                let mut line = vec![row.name(), paper, format!("not reached (best {})", percent(most))];
-                line.resize(8, "-".into());
-                line
-            }
-        });
-    }
-    let widths: Vec<usize> =
-        (0..8).map(|i| lines.iter().map(|line| line[i].chars().count()).max().unwrap_or(0)).collect();
-    for line in &lines {
-        let cells = line.iter().zip(&widths).enumerate().map(|(i, (cell, &width))| match i {
-            0 => format!("{cell:<width$}"),
-            _ => format!("{cell:>width$}"),
-        });
-        text += cells.collect::<Vec<_>>().join("  ").trim_end();
-        text.push('\n');
-    }
+    let heads = ["cell", "paper", "here", "lr", "interior", "traffic", "gradients", "time"];
+    text += &table(heads, 1, rows.iter().zip(found).map(|(row, trials)| cells(row, trials)));
     text += "\nThe grid:\n";
     for (row, trials) in rows.iter().zip(found) {
         let each: Vec<String> = trials
@@ -185,6 +145,28 @@ fn report(flags: &ReproduceFlags, rows: &[Row], found: &[Vec<Trial>]) -> String 
         text += &format!("  {}: {}\n", row.name(), each.join("; "));
     }
     text
+}
+
+/// The line of one experiment in the table.
+fn cells(row: &Row, trials: &[Trial]) -> [String; 8] {
+    let paper = row.paper.map_or("-".into(), with_commas);
+    let Some((best, is_interior)) = best(trials) else {
+        let most = trials.iter().map(|t| t.best_accuracy).fold(0.0, f64::max);
+        let outcome = format!("not reached (best {})", percent(most));
+        return [row.name().as_str(), &paper, &outcome, "-", "-", "-", "-", "-"].map(String::from);
+    };
+    let rounds: Vec<f64> = best.costs.iter().flatten().map(|c| c.steps).collect();
+    let spread = confidence_interval(&rounds).map_or_else(String::new, |(_, half)| format!(" ± {half:.0}"));
+    [
+        row.name(),
+        paper,
+        format!("{:.0}{spread}", best.mean(|c| c.steps)),
+        best.lr.to_string(),
+        if is_interior { "yes".into() } else { "no".into() },
+        bytes(best.mean(Cost::wire_bytes)),
+        with_commas(best.mean(|c| c.gradient_evaluations) as u64),
+        time(best.mean(|c| c.seconds)),
+    ]
 }
 
 fn store(flags: &ReproduceFlags, rows: &[Row], found: &[Vec<Trial>]) -> Outcome<()> {
