@@ -185,16 +185,7 @@ fn export_latest_checkpoint(directory: &Path, plan: &Plan) -> Outcome<()> {
     let (latest, _) = windlass_checkpoint::latest_valid(&store).or_exit(Exit::Input)?;
     let latest =
         latest.ok_or_else(|| Failure::new(Exit::Input, format!("{location} has no valid checkpoint")))?;
-    let shapes =
-        plan.model.variables.iter().map(|variable| (variable.name.as_str(), variable.shape.as_slice()));
-    let file = directory.join(MODEL_FILE);
-    // The model file marks the run as complete, so it comes last.
-    if plan.has_tables() {
-        latest
-            .export_tables(&plan.model.tables, &windlass_checkpoint::tables_path(&file))
-            .or_exit(Exit::System)?;
-    }
-    windlass_checkpoint::export(&latest, shapes, &plan.result_schema(), &file).or_exit(Exit::System)
+    model_file::export(&latest, plan, &directory.join(MODEL_FILE)).or_exit(Exit::System)
 }
 
 /// The model is already saved, so a full disk is no reason to lose metrics that took long to compute.

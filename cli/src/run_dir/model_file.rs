@@ -9,7 +9,9 @@ use bytemuck::cast_slice_mut;
 use safetensors::Dtype;
 use safetensors::tensor::Metadata;
 use serde::Deserialize;
-use windlass_checkpoint::{HeaderError, SCHEMA_METADATA_KEY, SafetensorsHeader, write_model};
+use windlass_checkpoint::{
+    Checkpoint, ExportError, HeaderError, SCHEMA_METADATA_KEY, SafetensorsHeader, tables_path, write_model,
+};
 use windlass_common::exit::Exit;
 use windlass_common::layout::Layout;
 use windlass_common::plan::{CUSTOM_MODEL, Plan, Schema};
@@ -149,6 +151,15 @@ pub(crate) fn write(file: &Path, plan: &Plan, parameters: &[f32]) -> Outcome<()>
     let schema = Schema { scale: None, hashed: None, ..plan.data.schema.clone() };
     write_model(file, &layout, &schema, parameters)
         .or_fail(Exit::System, format!("could not write {}", file.display()))
+}
+
+/// Saves a checkpoint as a model file. That file marks a run as complete, so its embedding tables come first.
+pub(crate) fn export(checkpoint: &Checkpoint, plan: &Plan, file: &Path) -> Result<(), ExportError> {
+    if plan.has_tables() {
+        checkpoint.export_tables(&plan.model.tables, &tables_path(file))?;
+    }
+    let shapes = plan.model.variables.iter().map(|variable| (variable.name.as_str(), &variable.shape[..]));
+    windlass_checkpoint::export(checkpoint, shapes, &plan.result_schema(), file)
 }
 
 /// As [`locate`], for a file that may have no other tensors.

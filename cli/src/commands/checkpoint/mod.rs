@@ -17,7 +17,7 @@ use windlass_common::plan::Plan;
 
 use crate::args::{CheckpointCommand, CheckpointFlags, ExportFlags, VerifyFlags};
 use crate::error::{Failure, OrExit, Outcome};
-use crate::run_dir::{CHECKPOINTS_DIRECTORY, MODEL_FILE, PLAN_FILE};
+use crate::run_dir::{CHECKPOINTS_DIRECTORY, MODEL_FILE, PLAN_FILE, model_file};
 use crate::ui::format::{bytes, pluralize, timestamp, with_commas};
 
 /// Runs `windlass checkpoint`.
@@ -250,19 +250,10 @@ fn latest_valid(store: &Arc<dyn Store>) -> Outcome<Checkpoint> {
 /// Writes a checkpoint's parameters to a model file, and returns its plan and the model's layout.
 fn write(store: &Arc<dyn Store>, checkpoint: &Checkpoint, to: &Path) -> Outcome<(Plan, Layout)> {
     let (plan, layout) = plan_and_layout(checkpoint).map_err(|damage| damage_failure(store, &damage))?;
-    let shapes =
-        layout.variables().iter().map(|variable| (variable.name.as_str(), variable.shape.as_slice()));
-    let tables = if plan.has_tables() {
-        checkpoint.export_tables(&plan.model.tables, &tables_path(to))
-    } else {
-        Ok(())
-    };
-    tables
-        .and_then(|()| windlass_checkpoint::export(checkpoint, shapes, &plan.result_schema(), to))
-        .map_err(|error| match error {
-            ExportError::Checkpoint(damage) => damage_failure(store, &damage),
-            error @ ExportError::Write { .. } => Failure::of(Exit::System, error),
-        })?;
+    model_file::export(checkpoint, &plan, to).map_err(|error| match error {
+        ExportError::Checkpoint(damage) => damage_failure(store, &damage),
+        error @ ExportError::Write { .. } => Failure::of(Exit::System, error),
+    })?;
     Ok((plan, layout))
 }
 
