@@ -50,23 +50,20 @@ impl Trainer {
             connect_timeout_s: CONNECT_TIMEOUT.as_secs(),
             is_secure: flags.secure_aggregation || plan.aggregator.secure,
         };
-        let (children, source) = match &flags.data {
-            Some(data) => {
-                (Children::new(directory)?, Source::BuiltIn(built_in(admission, data.clone(), flags)?))
-            }
-            None => {
-                let options = ScriptOptions {
-                    site_directory: Some(root.to_owned()),
-                    rows_min: flags.min_rows,
-                    ..ScriptOptions::for_site(flags.restarts, flags.processes.nproc_per_worker)
-                };
-                let ScriptWorkers { children, script } =
-                    ScriptWorkers::new(&command_for(plan, flags)?, plan, directory, options)?;
-                script.admit_site(WORKER, admission);
-                (children, Source::Script(Box::new(script)))
-            }
+        if let Some(data) = &flags.data {
+            let children = Children::new(directory)?;
+            let source = Source::BuiltIn(built_in(admission, data.clone(), flags)?);
+            return Ok(Self { children, source, restarts_left: flags.restarts });
+        }
+        let options = ScriptOptions {
+            site_directory: Some(root.to_owned()),
+            rows_min: flags.min_rows,
+            ..ScriptOptions::for_site(flags.restarts, flags.processes.nproc_per_worker)
         };
-        Ok(Self { children, source, restarts_left: flags.restarts })
+        let ScriptWorkers { children, script } =
+            ScriptWorkers::new(&command_for(plan, flags)?, plan, directory, options)?;
+        script.admit_site(WORKER, admission);
+        Ok(Self { children, source: Source::Script(Box::new(script)), restarts_left: flags.restarts })
     }
 
     /// Prepares a script to validate these model files of these rounds, without a server.
@@ -88,11 +85,7 @@ impl Trainer {
     /// Runs such a script, and returns its results.
     pub(super) async fn validate(&mut self) -> Outcome<Vec<Validation>> {
         self.run().await?;
-        let validations = match &self.source {
-            Source::Script(script) => script.take_validations(),
-            Source::BuiltIn(_) => None,
-        };
-        validations.ok_or_else(|| {
+        self.script().and_then(Script::take_validations).ok_or_else(|| {
             Failure::new(Exit::Run, "the script exited without validating the models")
                 .with_hint("let it reach its training loop, or call finish()")
         })
@@ -100,10 +93,11 @@ impl Trainer {
 
     /// The calls of its script before training, if the run pools them.
     pub(super) fn setup(&self) -> Option<ScriptSetup> {
-        match &self.source {
-            Source::Script(script) => script.setup(),
-            Source::BuiltIn(_) => None,
-        }
+        self.script()?.setup()
+    }
+
+    fn script(&self) -> Option<&Script> {
+        if let Source::Script(script) = &self.source { Some(script) } else { None }
     }
 
     /// Runs the process until it succeeds, or fails in a way that a restart would repeat.
