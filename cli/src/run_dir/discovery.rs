@@ -20,7 +20,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// remain but are useless.
 #[derive(Debug)]
 pub(crate) struct RunDiscovery {
-    files: [PathBuf; 2],
+    directory: PathBuf,
 }
 
 impl RunDiscovery {
@@ -29,10 +29,10 @@ impl RunDiscovery {
     /// # Errors
     /// If one cannot be written.
     pub(crate) fn open(directory: &Path, coordinator: &str, observer: &Identity) -> Outcome<Self> {
-        let discovery = Self { files: [COORDINATOR_FILE, OBSERVER_FILE].map(|name| directory.join(name)) };
-        let [address, identity] = &discovery.files;
-        observer.save(identity).or_exit(Exit::System)?;
-        fs::write(address, format!("{coordinator}\n"))
+        let discovery = Self { directory: directory.to_owned() };
+        let address = directory.join(COORDINATOR_FILE);
+        observer.save(&directory.join(OBSERVER_FILE)).or_exit(Exit::System)?;
+        fs::write(&address, format!("{coordinator}\n"))
             .or_fail(Exit::System, format!("could not write {}", address.display()))?;
         Ok(discovery)
     }
@@ -67,7 +67,7 @@ pub(crate) fn current_run(directory: &Path) -> PathBuf {
     roster.map_or_else(|_| directory.to_owned(), |roster| run_directory(directory, roster.current_run()))
 }
 
-/// Removes the files that a killed launcher has left.
+/// Removes the files of a [`RunDiscovery`], which a killed launcher may have left.
 pub(crate) fn clear(directory: &Path) {
     for name in [COORDINATOR_FILE, OBSERVER_FILE] {
         // The file may be gone already.
@@ -77,10 +77,7 @@ pub(crate) fn clear(directory: &Path) {
 
 impl Drop for RunDiscovery {
     fn drop(&mut self) {
-        for file in &self.files {
-            // The file may be gone already.
-            let _ = fs::remove_file(file);
-        }
+        clear(&self.directory);
     }
 }
 
