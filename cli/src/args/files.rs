@@ -82,12 +82,6 @@ pub(crate) struct IdentitiesFlags {
 }
 
 /// `windlass checkpoint`
-#[derive(Clone, Debug, Args)]
-pub(crate) struct CheckpointFlags {
-    #[command(subcommand)]
-    pub(crate) command: CheckpointCommand,
-}
-
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum CheckpointCommand {
     /// Save a checkpoint of a run in progress

@@ -26,8 +26,7 @@ pub(crate) use compare::{CompareFlags, ModeSetting, Paper, ReportFlags, Reproduc
 pub(crate) use data::{DecimalFlag, MissingFlag, ScaleFlag, Task};
 pub(crate) use federated::{HostingFlag, StragglerWorkFlag, WeightingFlag};
 pub(crate) use files::{
-    CheckpointCommand, CheckpointFlags, EvalFlags, ExportFlags, IdentitiesFlags, PredictFlags,
-    RecommendFlags, VerifyFlags,
+    CheckpointCommand, EvalFlags, ExportFlags, IdentitiesFlags, PredictFlags, RecommendFlags, VerifyFlags,
 };
 pub(crate) use given::Given;
 pub(crate) use hosts::{HostFlags, HostSpec};
@@ -108,7 +107,8 @@ pub(crate) enum Command {
     /// Follow the progress of a run until it ends
     Watch(WatchFlags),
     /// Save, list, verify or export checkpoints
-    Checkpoint(CheckpointFlags),
+    #[command(subcommand)]
+    Checkpoint(CheckpointCommand),
     /// Move all shards off a server while training continues
     ///
     /// The run needs standbys (--replicas 1). Afterwards, you can stop the server.

@@ -70,7 +70,7 @@ pub(crate) fn run(command: Command, given: Given, started: SystemTime) -> Outcom
         Command::Recommend(flags) => recommend::run(&flags),
         Command::Identities(flags) => identities::run(&flags),
         Command::Watch(flags) => on_runtime(watch::run(flags)),
-        Command::Checkpoint(flags) => on_runtime(checkpoint::run(flags)),
+        Command::Checkpoint(command) => on_runtime(checkpoint::run(command)),
         Command::Drain(flags) => on_runtime(drain::run(flags)),
         Command::Dashboard(flags) => on_runtime(dashboard::run(flags)),
         Command::Top(flags) => on_runtime(top::run(flags)),

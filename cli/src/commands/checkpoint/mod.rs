@@ -15,7 +15,7 @@ use windlass_common::exit::Exit;
 use windlass_common::layout::Layout;
 use windlass_common::plan::Plan;
 
-use crate::args::{CheckpointCommand, CheckpointFlags, ExportFlags, VerifyFlags};
+use crate::args::{CheckpointCommand, ExportFlags, VerifyFlags};
 use crate::error::{Failure, OrExit, Outcome};
 use crate::run_dir::{CHECKPOINTS_DIRECTORY, MODEL_FILE, PLAN_FILE, model_file};
 use crate::ui::format::{bytes, pluralize, timestamp, with_commas};
@@ -24,8 +24,8 @@ use crate::ui::format::{bytes, pluralize, timestamp, with_commas};
 ///
 /// # Errors
 /// If the location has no checkpoints or cannot be read, a checkpoint is corrupt, or the output cannot be written.
-pub(crate) async fn run(flags: CheckpointFlags) -> Outcome<()> {
-    match &flags.command {
+pub(crate) async fn run(command: CheckpointCommand) -> Outcome<()> {
+    match &command {
         CheckpointCommand::Now(flags) => now::run(flags).await,
         CheckpointCommand::List(place) => block_in_place(|| crate::ui::print(&table(&open(&place.place)?)?)),
         CheckpointCommand::Verify(flags) => block_in_place(|| verify(flags)),
