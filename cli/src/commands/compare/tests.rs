@@ -232,7 +232,7 @@ const REJECTED_FLAGS: [(&str, &str, &str); 17] = [
     ("backup", "1", "sync:1"),
     ("buffer", "2", "fedbuff:4"),
     ("variable", "w:8 --examples 9", "cannot be used with"),
-    ("examples", "9", "--variable"),
+    ("examples", "9", "--worker-program"),
     ("task", "regression --model softmax", "predict only classes"),
     ("categorical", "a", "requires `--model logistic"),
     ("hash-bits", "9", "requires `--model logistic"),
