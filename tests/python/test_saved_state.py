@@ -2,6 +2,7 @@
 
 import collections
 import dataclasses
+import json
 import random
 
 import numpy as np
@@ -38,6 +39,56 @@ def test_truncated_data_and_arbitrary_objects_are_rejected():
             _tree.loads(data[:end])
     with pytest.raises(TypeError, match="ndarray cannot be saved"):
         _tree.dumps(np.array([print], object))
+
+
+def file_with(header):
+    text = json.dumps(header).encode()
+    return len(text).to_bytes(8, "little") + text + bytes(16)
+
+
+@pytest.mark.parametrize(
+    "tree",
+    [
+        ["lisp", []],
+        ["list", 1],
+        ["list", [1], 2],
+        {"a": 1},
+        ["set", [["list", []]]],
+        ["bytes", -1],
+        ["array", "<f4", [-1]],
+        ["array", "f4,i4", [1]],
+        ["tensor", "nn", [1], "cpu"],
+        ["tensor", "uint8", [1 << 62], "cpu"],
+        ["tensor", "uint8", [0, 1 << 62, 1 << 62], "cpu"],
+        ["sparse", 2, ["tensor", "uint8", [2], "cpu"]],
+        ["sparse", 1, ["tensor", "bits8", [2], "cpu"]],
+    ],
+    ids=json.dumps,
+)
+def test_a_damaged_tree_raises_value_error(tree):
+    with pytest.raises(ValueError):
+        _tree.loads(file_with({"format": 1, "tree": tree}))
+
+
+def test_empty_numpy_strings_are_saved():
+    tree = [np.str_(""), np.bytes_(b""), b"end"]
+    assert _tree.loads(_tree.dumps(tree)) == tree
+
+
+@pytest.mark.parametrize(
+    "header",
+    [
+        7,
+        {"w": {"dtype": "U8", "shape": [-1], "data_offsets": [0, 4]}},
+        {"w": {"dtype": "U8", "shape": [4], "data_offsets": [-4, 0]}},
+        {"w": {"dtype": "U8", "shape": [4], "data_offsets": [12, 99]}},
+    ],
+    ids=json.dumps,
+)
+def test_a_damaged_model_file_is_rejected(tmp_path, header):
+    (tmp_path / "model").write_bytes(file_with(header))
+    with pytest.raises(_model_file.READ_ERRORS):
+        _model_file.read(tmp_path / "model")
 
 
 @dataclasses.dataclass

@@ -26,7 +26,7 @@ _DTYPES = {
 }
 _NAMES = {dtype: name for name, dtype in _DTYPES.items()}
 _INIT_HINT = "pass a model with the same architecture to `--init-from`"
-READ_ERRORS = (OSError, ValueError, KeyError, TypeError)
+READ_ERRORS = (OSError, ValueError, KeyError, TypeError, RecursionError)
 
 
 def write(path: Path, arrays: Named) -> None:
@@ -109,14 +109,20 @@ def read(path: Path) -> Named:
     data = np.memmap(path, np.uint8, "c")
     start = 8 + int.from_bytes(data[:8].tobytes(), "little")
     header = json.loads(data[8:start].tobytes())
+    if not isinstance(header, dict):
+        raise ValueError("its header is not a JSON object")
     header.pop("__metadata__", None)
     arrays: Named = {}
     for name, entry in header.items():
         begin, end = entry["data_offsets"]
+        if not 0 <= begin <= end <= len(data) - start:
+            raise ValueError(f"the tensor {name} lies outside the file")
         raw = np.asarray(data[start + begin : start + end])
         if entry["dtype"] == "BF16":
             arrays[name] = (raw.view(np.uint16).astype(np.uint32) << 16).view(np.float32)
         else:
             arrays[name] = raw.view(_DTYPES[entry["dtype"]])
         arrays[name] = arrays[name].reshape(entry["shape"])
+        if list(arrays[name].shape) != entry["shape"]:
+            raise ValueError(f"the tensor {name} has the invalid shape {entry['shape']}")
     return arrays

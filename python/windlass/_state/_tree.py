@@ -6,7 +6,9 @@ The format is the length of a JSON header in 8 bytes, the header, and the bytes 
 import contextlib
 import hashlib
 import json
+import math
 import mmap
+import re
 import sys
 import tempfile
 from collections import Counter
@@ -22,6 +24,7 @@ from . import _devices
 FORMAT = 1
 _IN_MEMORY_BYTES_MAX = 16 << 20
 _SEQUENCES: dict[str, type] = {"list": list, "tuple": tuple, "set": set}
+_NUMPY_DTYPE = re.compile(r"[<>|][biufcmMSU]\d+(\[\w+\])?")
 
 
 class Serialized:
@@ -87,10 +90,14 @@ def loads(source: bytes | NDArray[np.uint8] | Serialized) -> Any:
         source = source.pieces[0] if len(source.pieces) == 1 else bytes(source)
     data = memoryview(source) if isinstance(source, bytes) else source.data
     end = 8 + int.from_bytes(data[:8], "little")
-    header = json.loads(bytes(data[8:end]))
-    if header["format"] != FORMAT:
-        raise ValueError(f"the saved state has format {header['format']}, but only {FORMAT} is supported")
-    return _Decoder(data[end:]).decode(header["tree"])
+    try:
+        header = json.loads(bytes(data[8:end]))
+        if header["format"] != FORMAT:
+            raise ValueError(f"the saved state has format {header['format']}, but only {FORMAT} is supported")
+        return _Decoder(data[end:]).decode(header["tree"])
+    # Other kinds of RuntimeError are not caught, because PyTorch raises one when it runs out of memory.
+    except (KeyError, TypeError, NotImplementedError, RecursionError) as error:
+        raise ValueError(f"the saved state is damaged: {error!r}") from error
 
 
 def digest(arrays: Iterable[Any]) -> str:
@@ -108,8 +115,10 @@ def bytes_of(array: Any) -> memoryview:
 
 def _encode(node: Any, buffers: list[Any]) -> Any:
     if isinstance(node, (np.ndarray, np.generic)) and node.dtype.kind not in "OV":
-        buffers.append(bytes_of(node))
-        return ["array" if isinstance(node, np.ndarray) else "scalar", node.dtype.str, node.shape]
+        # An empty string takes one character as an array, but none as a scalar.
+        array = np.asarray(node)
+        buffers.append(bytes_of(array))
+        return ["array" if isinstance(node, np.ndarray) else "scalar", array.dtype.str, array.shape]
     if node is None or isinstance(node, (bool, int, float, str)):
         return node
     if isinstance(node, bytes):
@@ -137,41 +146,50 @@ class _Decoder:
         self._data = data
 
     def _take(self, count: int) -> memoryview:
-        if count > len(self._data):
+        if not 0 <= count <= len(self._data):
             raise ValueError("the saved state is incomplete")
         taken, self._data = self._data[:count], self._data[count:]
         return taken
 
+    def _take_array(self, dtype: np.dtype[Any], shape: list[int]) -> NDArray[Any]:
+        if not all(type(size) is int and size >= 0 for size in shape):
+            raise ValueError(f"the saved state has an array of shape {shape}")
+        return np.frombuffer(self._take(dtype.itemsize * math.prod(shape)), dtype).reshape(shape)
+
     def decode(self, node: Any) -> Any:
         match node:
-            case ["array" | "scalar" as kind, name, shape]:
-                dtype = np.dtype(name)
-                data = self._take(dtype.itemsize * int(np.prod(shape)))
-                array = np.frombuffer(data, dtype).reshape(shape).copy()
+            case None | int() | float() | str():
+                return node
+            case ["array" | "scalar" as kind, name, [*shape]] if _NUMPY_DTYPE.fullmatch(name):
+                array = self._take_array(np.dtype(name), shape).copy()
                 return array if kind == "array" else array[()]
             case ["bytes", count]:
                 return bytes(self._take(count))
             case ["serialized", count]:
                 return Serialized([self._take(count)])
-            case ["dict" | "counter" as kind, items]:
+            case ["dict" | "counter" as kind, [*items]]:
                 decoded = {self.decode(key): self.decode(value) for key, value in items}
                 return decoded if kind == "dict" else Counter(decoded)
-            case ["sparse", dimensions, ["tensor", name, shape, device]]:
+            case ["sparse", dimensions, ["tensor", name, [*shape], str(device)]]:
+                if not min(len(shape), 1) <= dimensions <= len(shape):
+                    raise ValueError(f"the saved state has {dimensions} sparse dimensions for shape {shape}")
                 return _saved_from(device, self._tensor(name, shape).to_sparse(dimensions))
-            case ["tensor", name, shape, device]:
+            case ["tensor", name, [*shape], str(device)]:
                 return _saved_from(device, self._tensor(name, shape))
-            case [kind, items]:
+            case [kind, [*items]]:
                 return _SEQUENCES[kind](self.decode(item) for item in items)
-        return node
+        raise ValueError("the saved state has an entry of an unknown kind")
 
-    def _tensor(self, dtype: str, shape: list[int]) -> Any:
+    def _tensor(self, name: str, shape: list[int]) -> Any:
         import torch
 
-        tensor = torch.empty(shape, dtype=getattr(torch, dtype), device="cpu")
+        if not isinstance(dtype := vars(torch).get(name), torch.dtype):
+            raise ValueError(f"the saved state has a tensor of the unknown type {name}")
+        # The data is taken first, so that a damaged shape cannot allocate memory.
+        data = self._take_array(np.dtype(f"V{dtype.itemsize}"), shape)
+        tensor = torch.empty(shape, dtype=dtype, device="cpu")
         if tensor.numel():
-            tensor.reshape(-1).view(torch.uint8).numpy()[:] = np.frombuffer(
-                self._take(tensor.nbytes), np.uint8
-            )
+            tensor.reshape(-1).view(torch.uint8).numpy()[:] = data.reshape(-1).view(np.uint8)
         return tensor
 
 
