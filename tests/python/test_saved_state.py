@@ -43,7 +43,7 @@ def test_truncated_data_and_arbitrary_objects_are_rejected():
 
 def file_with(header):
     text = json.dumps(header).encode()
-    return len(text).to_bytes(8, "little") + text + bytes(16)
+    return len(text).to_bytes(8, "little") + text + b"\xff" * 16
 
 
 @pytest.mark.parametrize(
@@ -57,6 +57,8 @@ def file_with(header):
         ["bytes", -1],
         ["array", "<f4", [-1]],
         ["array", "f4,i4", [1]],
+        ["scalar", "<U1", []],
+        ["array", ">U2", [2]],
         ["tensor", "nn", [1], "cpu"],
         ["tensor", "uint8", [1 << 62], "cpu"],
         ["tensor", "uint8", [0, 1 << 62, 1 << 62], "cpu"],

@@ -162,6 +162,9 @@ class _Decoder:
                 return node
             case ["array" | "scalar" as kind, name, [*shape]] if _NUMPY_DTYPE.fullmatch(name):
                 array = self._take_array(np.dtype(name), shape).copy()
+                if array.dtype.kind == "U":
+                    # NumPy raises SystemError, or builds an invalid string, if a character is out of range.
+                    array.astype(array.dtype.newbyteorder("<")).tobytes().decode("utf-32-le", "surrogatepass")
                 return array if kind == "array" else array[()]
             case ["bytes", count]:
                 return bytes(self._take(count))
