@@ -127,10 +127,17 @@ pub(super) async fn read_frame(reader: &mut (impl AsyncRead + Unpin)) -> io::Res
     if lengths.iter().any(|&length| length > PART_BYTES_MAX) {
         return Err(io::ErrorKind::InvalidData.into());
     }
-    let [mut header, mut payload] = lengths.map(|length| vec![0; length as usize]);
-    reader.read_exact(&mut header).await?;
-    reader.read_exact(&mut payload).await?;
+    let (header, payload) = (read_part(reader, lengths[0]).await?, read_part(reader, lengths[1]).await?);
     Ok((serde_json::from_slice(&header)?, payload))
+}
+
+/// The buffer grows as bytes arrive, because a damaged frame can have any length.
+async fn read_part(reader: &mut (impl AsyncRead + Unpin), length: u32) -> io::Result<Vec<u8>> {
+    let mut part = Vec::with_capacity(CHUNK_BYTES.min(length as usize));
+    if reader.take(length.into()).read_to_end(&mut part).await? < length as usize {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    Ok(part)
 }
 
 /// The next bytes of a stream. At its end, this returns none and drops it. Without a stream, it waits forever.
