@@ -298,9 +298,21 @@ impl FeatureScale {
         }
     }
 
-    /// Returns the factor that multiplies each feature after its mean is subtracted.
+    /// Returns the factor that multiplies a feature after its mean is subtracted. A feature counts as constant if its
+    /// deviation is so small that the reciprocal could overflow.
+    pub fn factor(deviation: f32) -> f32 {
+        if deviation >= f32::MIN_POSITIVE { 1.0 / deviation } else { 0.0 }
+    }
+
+    /// Standardizes one number. Its distance from the mean saturates, because a column can span the whole range of
+    /// f32, as it does after `numpy.nan_to_num` has replaced infinities.
+    #[inline]
+    pub fn standardize(number: f32, mean: f32, factor: f32) -> f32 {
+        (number - mean).clamp(f32::MIN, f32::MAX) * factor
+    }
+
     fn factors(&self) -> impl Iterator<Item = f32> {
-        self.deviations.iter().map(|&deviation| if deviation > 0.0 { 1.0 / deviation } else { 0.0 })
+        self.deviations.iter().copied().map(Self::factor)
     }
 
     /// Standardizes a row-major batch of examples in place.
@@ -308,7 +320,7 @@ impl FeatureScale {
         let factors: Vec<f32> = self.factors().collect();
         for example in features.chunks_exact_mut(self.means.len().max(1)) {
             for ((value, mean), factor) in example.iter_mut().zip(&self.means).zip(&factors) {
-                *value = (*value - mean) * factor;
+                *value = Self::standardize(*value, *mean, *factor);
             }
         }
     }

@@ -1,6 +1,6 @@
 //! Turns the cells of a row into feature ids and values. Saved models depend on these exact functions.
 
-use windlass_common::plan::Schema;
+use windlass_common::plan::{FeatureScale, Schema};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::numbers::{CellError, NumberParser};
@@ -32,8 +32,7 @@ impl FeatureEncoder {
         Self {
             limit: if has_factors && moments != Some(&[0.0, 1.0]) { FM_LIMIT } else { f32::INFINITY },
             seed: xxh3_64(column.as_bytes()),
-            scale: moments
-                .map(|&[mean, deviation]| [mean, if deviation > 0.0 { deviation.recip() } else { 0.0 }]),
+            scale: moments.map(|&[mean, deviation]| [mean, FeatureScale::factor(deviation)]),
             marks_missing: schema.missing.is_none(),
         }
     }
@@ -59,7 +58,8 @@ impl FeatureEncoder {
         };
         match numbers.parse(cell, 0) {
             Ok(number) => {
-                batch.push_feature(self.seed >> 1, ((number - mean) * factor).clamp(-self.limit, self.limit))
+                let standardized = FeatureScale::standardize(number, mean, factor);
+                batch.push_feature(self.seed >> 1, standardized.clamp(-self.limit, self.limit));
             }
             Err(CellError::Missing) if self.marks_missing => batch.push_feature(self.id_of(b""), 1.0),
             Err(CellError::Missing) => batch.push_feature(self.seed >> 1, 0.0),
