@@ -1,0 +1,31 @@
+//! The memory that two processes share.
+
+#[path = "../../../../../common/transport/src/shared_memory/mapping.rs"]
+mod mapping;
+#[path = "../../../../../common/transport/src/shared_memory/records.rs"]
+mod records;
+#[path = "../../../../../common/transport/src/shared_memory/window.rs"]
+mod window;
+
+use std::fs::File;
+use std::sync::{Arc, LazyLock};
+
+use tokio::net::UnixStream;
+use tokio::runtime::{Builder, Runtime};
+
+use mapping::Mapping;
+pub(crate) use records::PageReader;
+pub(crate) use window::WindowSlot;
+use window::{Side, Window};
+
+pub(crate) const CONTROL_BYTES: usize = mapping::CONTROL_BYTES;
+pub(crate) const WINDOW_BYTES: usize = window::WINDOW_BYTES;
+
+/// Maps a file as a worker's window. The worker reads the first half of the pages.
+pub(crate) fn map(file: &File) -> WindowSlot {
+    static RUNTIME: LazyLock<Runtime> =
+        LazyLock::new(|| Builder::new_multi_thread().worker_threads(1).enable_io().build().unwrap());
+    let _context = RUNTIME.enter();
+    let (doorbell, _) = UnixStream::pair().unwrap();
+    Arc::new(Window::new(Mapping::new(file, WINDOW_BYTES).unwrap(), Side::Worker, doorbell).into())
+}
