@@ -28,7 +28,7 @@ use std::time::SystemTime;
 use windlass_common::exit::Exit;
 
 use crate::args::{BenchCommand, Command, Given};
-use crate::config::RunConfig;
+use crate::config::{RunConfig, check_command};
 use crate::error::{OrExit, Outcome};
 use crate::launcher::script::worker_processes;
 
@@ -42,6 +42,7 @@ pub(crate) fn run(command: Command, given: Given, started: SystemTime) -> Outcom
             on_runtime(hosted::run(&flags.remote, &given, (None, &flags.source.training.command), train))
         }
         Command::Flower(flags) => {
+            check_command("flower", &given)?;
             on_runtime(train::run(RunConfig::for_flower(&flags, &given)?, &flags.train, None, started))
         }
         Command::Join(flags) => on_runtime(join::run(&flags, given, started)),

@@ -11,7 +11,7 @@ use windlass_worker::data::is_table;
 
 use super::budget::Budget;
 use super::model_spec::ModelSpec;
-use super::{check_command, placeholders};
+use super::placeholders;
 use crate::args::{
     FlowerFlags, Given, LearningRate, LogFlag, MembershipFlag, ModeName, SourceFlags, TrainingFlags,
 };
@@ -141,7 +141,6 @@ impl RunConfig {
             return Err(Failure::usage("`windlass flower` takes no command after `--`")
                 .with_hint("run a script with `windlass train -- COMMAND`"));
         }
-        check_command("flower", given)?;
         let clients = source.training.federated.clients.unwrap_or(FLOWER_CLIENTS).to_string();
         let mut command = vec![python(), "-m".into(), "windlass.flower".into(), flags.app.clone().into()];
         command.extend(["--clients", &clients, "--run-config", &flags.run_config].map(OsString::from));
