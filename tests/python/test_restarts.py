@@ -221,11 +221,13 @@ def test_a_loop_over_steps_continues_at_the_checkpoint(workspace, undisturbed):
 
 @pytest.mark.slow
 def test_a_plain_loop_skips_what_is_done(workspace, undisturbed):
-    trial = trial_of(workspace, plain_loop())
+    per_epoch = "per_epoch = torch.optim.lr_scheduler.StepLR(optimizer, 1, gamma=1)"
+    trial = trial_of(workspace, plain_loop("per_epoch.step()").replace(JOIN, f"{per_epoch}\n{JOIN}"))
     done = trial.kill_worker(FLAGS, step=FAULT_STEP)
     assert_continued_in_mid_epoch(trial)
     assert_same_model(trial, undisturbed)
     assert "windlass.epochs" in done.stderr
+    assert "lr_scheduler.step()" not in done.stderr
 
 
 @pytest.mark.slow

@@ -196,6 +196,9 @@ class Replica(abc.ABC):
     def rewind_shared_state(self, state: Any, steps: int) -> None:  # noqa: B027, optional
         """Restores `shared_state` for a script that resumes at an earlier step than it was captured at."""
 
+    def expect_skipped_steps(self) -> None:  # noqa: B027, optional
+        """Prepares for a restarted script, which runs its loops without the steps that it has taken."""
+
     def own_state(self) -> Any:
         """Like `shared_state`, for what differs between workers. Global generators are saved anyway."""
         return None

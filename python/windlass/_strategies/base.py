@@ -99,6 +99,8 @@ class Strategy(abc.ABC):
             if self._milestones is not None:
                 self._milestones.after_setup()
             self._prepare()
+            if self.progress.target is not None:
+                self.replica.expect_skipped_steps()
 
     def prepare_in_join(self) -> None:
         """Like `prepare`, for an adapter whose model is complete when it joins. Means may still follow."""

@@ -123,12 +123,16 @@ def parts_of(scheduler: LRScheduler) -> list[LRScheduler]:
     return list(vars(scheduler)["_schedulers"] if is_combined else getattr(scheduler, "_schedulers", ()))
 
 
+def mark_stepped(optimizer: Optimizer) -> None:
+    """Sets the flag that schedulers check to see whether the optimizer has stepped."""
+    vars(optimizer)["_opt_called"] = True
+
+
 def step_attributes(optimizer: Optimizer, replacement: Callable[[Any], Any]) -> dict[str, Any]:
     """Returns the instance attributes that make `optimizer.step(closure)` call `replacement`."""
 
     def step(closure: Any = None) -> Any:
-        # Schedulers check this flag to see whether the optimizer has stepped.
-        vars(optimizer)["_opt_called"] = True
+        mark_stepped(optimizer)
         return replacement(closure)
 
     # Otherwise a scheduler would try to wrap step() to set that flag, which works only on a bound method.

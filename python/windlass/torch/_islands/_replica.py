@@ -166,6 +166,12 @@ class IslandReplica(TorchReplica):
     def _restore_released(self, file: str, steps: int) -> None:
         super().load_released_state(Path(file), steps)
 
+    def expect_skipped_steps(self) -> None:
+        self._island.call(self._expect_skipped_steps)
+
+    def _expect_skipped_steps(self) -> None:
+        super().expect_skipped_steps()
+
     def own_state(self) -> Any:
         (own, _), *others = self._island.call(self._capture_own)
         return *own, others

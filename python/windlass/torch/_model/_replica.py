@@ -17,7 +17,7 @@ from ..._state._replica import HostBytes, Kind, Named, Replica
 from ..._state._tables import Tables
 from ..._state._variables import large_frozen
 from .. import _registry
-from .._compat import COMPILED_PREFIX
+from .._compat import COMPILED_PREFIX, mark_stepped
 from .._tables._table_module import TableModule, by_proxy, saving_rows
 from .._transfer import download, upload
 from . import _measures
@@ -253,6 +253,11 @@ class TorchReplica(Replica):
 
     def rewind_shared_state(self, state: Any, steps: int) -> None:
         self.state.rewind(state, steps)
+
+    def expect_skipped_steps(self) -> None:
+        # Otherwise a scheduler that steps after a skipped epoch warns that it precedes its optimizer.
+        for optimizer in self.state.optimizers():
+            mark_stepped(optimizer)
 
     def own_state(self) -> Any:
         shared = self._shared_tensors()
