@@ -28,7 +28,7 @@ fn a_command_lists_only_the_flags_that_it_can_use() {
         (
             "flower",
             "clients buffer lr dp-clip",
-            "model epochs hash-bits staleness overlap partition rounds hosts",
+            "model classes epochs hash-bits staleness overlap partition rounds hosts",
         ),
         ("join", "model epochs target", "resume run-dir name hosts detach"),
         ("compare", "modes model hosts", "mode staleness backup buffer variable examples"),
@@ -40,6 +40,13 @@ fn a_command_lists_only_the_flags_that_it_can_use() {
             assert!(used.split(' ').all(|flag| flags.contains(&flag)), "{text}");
             assert!(!unused.split(' ').any(|flag| flags.contains(&flag)), "{text}");
         }
+    }
+}
+
+#[test]
+fn serve_does_not_offer_the_models_that_it_rejects() {
+    for text in [help("serve --help"), help("help serve")] {
+        assert!(text.contains("mlp:") && !text.contains("fm:") && !text.contains("mf:"), "{text}");
     }
 }
 

@@ -234,6 +234,9 @@ fn adapt(command: &str, flag: Arg) -> Arg {
             "Validation metric that chooses the best model, such as auc or dice:max [default: accuracy, else auc, else \
              another metric whose direction is known]",
         ),
+        ("serve", "model") => described(flag, "Built-in network, such as mlp:13-32-3 [default: by data]"),
+        ("serve", "client_weighting") => described(flag, "How to weight sites in the average [default: examples]"),
+        ("flower", "buffer") => described(flag, "Updates per step in fedbuff [default: --workers]"),
         ("serve", "buffer") => described(flag, "Updates per step in fedbuff [default: --sites]"),
         ("serve", "join_timeout") => described(
             flag.default_value("10min"),

@@ -64,8 +64,12 @@ fn can_take_effect(command: &str, flag: &str) -> bool {
         _ if rejection(command, flag).is_some() => false,
         ("machine", _) => is_listed(flag, OF_MEASUREMENT),
         ("flower", "clients") => true,
-        // An app has no hashed features, and decides how long its clients train.
-        ("flower", "categorical" | "hash-bits" | "local-epochs" | "sync-every" | "straggler-work") => false,
+        // An app reads its own data, and decides how long its clients train.
+        ("flower", _)
+            if is_listed(flag, "classes categorical hash-bits local-epochs sync-every straggler-work") =>
+        {
+            false
+        }
         ("flower", _) => [ModeName::Fedavg, ModeName::Fedbuff].into_iter().any(applies_to_app),
         _ => true,
     }

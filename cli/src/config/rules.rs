@@ -339,9 +339,8 @@ fn not_for_ratings(flag: &str) -> Failure {
 
 /// The error for `--sync-every` or `--mode diloco` with a built-in model.
 fn local_steps_need_a_script() -> Failure {
-    Failure::usage("`--sync-every` and `--mode diloco` require a script").with_hint(
-        "add `-- python train.py`, or use `--mode fedavg` to take local steps with a built-in model",
-    )
+    Failure::usage("`--sync-every` and `--mode diloco` require a script")
+        .with_hint("a built-in model takes local steps with `--mode fedavg` and `--local-steps`")
 }
 
 /// The rules of the flags that the user typed.

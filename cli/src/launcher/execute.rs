@@ -171,8 +171,13 @@ fn resume_hint(
             format!("resume with: windlass train --resume {run} {}{arguments}", lower_lr_flag(plan))
         });
     }
+    let caveat = if plan.is_process_group() {
+        "the script starts over unless it loads its own checkpoint; "
+    } else {
+        ""
+    };
     outcome.can_resume.then(|| match is_joined {
-        true => "to resume, run the same command again on every node".to_owned(),
-        false => format!("resume with: windlass train --resume {run}{arguments}"),
+        true => format!("{caveat}to resume, run the same command again on every node"),
+        false => format!("{caveat}resume with: windlass train --resume {run}{arguments}"),
     })
 }

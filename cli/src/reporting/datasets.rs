@@ -36,7 +36,9 @@ impl Datasets {
 
     fn load(&mut self, plan: &Plan) -> Result<Scorer, String> {
         if !is_built_in(&plan.model.name) {
-            return Err("only its own program can evaluate a custom model".into());
+            return Err(
+                "only its own program can evaluate a custom model (see `evaluate=` and `validate=`)".into()
+            );
         }
         if !Family::of_plan(plan).is_in_memory() {
             return Err("a report needs only the data of dense models".into());
