@@ -79,6 +79,7 @@ def test_a_step_may_span_two_epochs(workspace, arguments):
     train(workspace, TORCH, "--checkpoint-every 2steps", arguments)
 
 
+@pytest.mark.slow
 @requires("jax")
 def test_a_checkpoint_waits_for_a_jax_script_that_accumulates_by_hand(workspace):
     train(workspace, JAX, "--checkpoint-every 1s", "22")

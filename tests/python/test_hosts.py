@@ -180,7 +180,7 @@ def test_processes_on_other_hosts_are_restarted(network):
         "Ctrl-C",
         pytest.param("kill -9", marks=pytest.mark.slow),
         pytest.param("vm0", marks=pytest.mark.slow),
-        "vm2",
+        pytest.param("vm2", marks=pytest.mark.slow),
         pytest.param("offline", marks=pytest.mark.slow),
     ],
 )

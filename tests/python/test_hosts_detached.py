@@ -64,6 +64,7 @@ def test_the_other_hosts_stop_when_the_first_one_dies(network):
     assert "training\n" in done.stdout and "lost the connection to vm0" in done.stderr
 
 
+@pytest.mark.slow
 def test_a_command_replaces_a_connection_that_has_fallen_silent(network):
     process = start_slowly(network, f"train --name a {PYTHON}")
     (ssh,) = (pid for pid, line in network.laptop.processes().items() if re.match("ssh .* vm0 ", line))

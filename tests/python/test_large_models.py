@@ -99,6 +99,7 @@ def test_a_script_may_load_for_longer_than_the_timeouts(workspace):
     assert (workspace.path / "killed").exists()
 
 
+@pytest.mark.slow
 def test_a_script_that_never_finishes_loading_meets_the_stall_timeout(workspace):
     flags = "--workers 2 --join-timeout 6 --stall-timeout 8"
     done = workspace.train(SLOW_TO_LOAD.format(seconds="1000 * windlass.rank()"), flags, code=5)

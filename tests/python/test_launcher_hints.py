@@ -64,7 +64,7 @@ def test_a_report_saves_the_warnings_that_it_does_not_print(workspace):
     ("module", "workers", "problem"),
     [
         ([], 2, "EADDRINUSE"),
-        (["-m", "windlass"], 1, "without joining"),
+        pytest.param(["-m", "windlass"], 1, "without joining", marks=pytest.mark.slow),
         pytest.param([], 1, "without joining", marks=pytest.mark.slow),
         pytest.param(["-m", "windlass"], 2, "EADDRINUSE", marks=pytest.mark.slow),
     ],

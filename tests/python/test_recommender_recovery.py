@@ -62,7 +62,8 @@ def test_a_worker_and_a_server_are_killed(workspace, expected):
     assert Export(workspace.path / "run").bits() == expected
 
 
-@pytest.mark.parametrize("server", ["server-0", pytest.param("server-1", marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("server", ["server-0", "server-1"])
 def test_a_standby_takes_over(workspace, expected, server):
     run = start_until_checkpoint(workspace, "--replicas 1")
     run.until(lambda: len(workspace.events("replicated")) >= 2)

@@ -112,6 +112,7 @@ def test_clients_whose_script_seeds_opacus_get_a_warning(workspace):
     assert "[opacus-seed]" in workspace.train(source, "--mode fedavg --workers 1").stderr
 
 
+@pytest.mark.slow
 @requires("opacus", "flwr")
 def test_a_flower_app_follows_the_seed_except_for_opacus(workspace):
     workspace.write(PRIVATE_STEP + FLOWER_APP, "app.py")

@@ -61,6 +61,7 @@ def test_a_read_that_hangs_meets_the_stall_timeout(workspace):
     assert "could not reach server-0" in done.stderr
 
 
+@pytest.mark.slow
 def test_the_coordinator_is_not_silent_while_it_writes_the_final_model(workspace):
     done = train(workspace, "--checkpoint-every never", path="model.safetensors", times=1, seconds=33)
     assert "show the progress" not in done.stderr

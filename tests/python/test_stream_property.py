@@ -31,7 +31,7 @@ def complete_cases(workspace, launcher, workers, seeds):
     [
         ("none", "sync", 2, range(-5, 8)),
         pytest.param("fork", "async", 3, range(40, 48), marks=pytest.mark.ci),
-        pytest.param("spawn", "sync", 2, range(2), marks=pytest.mark.ci),
+        pytest.param("spawn", "sync", 2, range(2), marks=pytest.mark.slow),
         pytest.param("none", "sync", 3, range(100, 300), marks=pytest.mark.slow),
         pytest.param("fork", "sync", 2, range(500, 600), marks=pytest.mark.slow),
         pytest.param("spawn", "async", 2, range(600, 608), marks=pytest.mark.slow),

@@ -254,6 +254,7 @@ def test_a_wrong_clock_is_named_in_either_direction(study):
         assert "clock" in error and "invitation" not in error
 
 
+@pytest.mark.slow
 def test_a_certificate_that_expires_during_an_outage_is_replaced(study):
     study.start([0], "--rounds 3 --certificate-lifetime 10s")
     site = study.site(0, "--hold 1")

@@ -114,7 +114,7 @@ def train(workspace, source, flags, *arguments, count=1, code=0, **variables):
     [
         ("", 8, 1.01),
         pytest.param("--mode async", 8, 1.01, marks=pytest.mark.slow),
-        ("--mode diloco", 0, 0),
+        pytest.param("--mode diloco", 0, 0, marks=pytest.mark.slow),
         pytest.param("--nproc-per-worker 2", 8, 1.01, marks=pytest.mark.slow),
         pytest.param("--mode diloco --nproc-per-worker 2", 0, 0, marks=pytest.mark.slow),
     ],
