@@ -35,13 +35,14 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
-    fn ties_with(&self, worse: &Self) -> bool {
-        let margin = match (self.mean.half_width, worse.mean.half_width) {
+    fn ties_with(&self, other: &Self) -> bool {
+        let (better, worse) = if self.mean.value <= other.mean.value { (self, other) } else { (other, self) };
+        let margin = match (better.mean.half_width, worse.mean.half_width) {
             (Some(own), Some(other)) => own + other,
-            (own, other) => own.or(other).unwrap_or(0.0).max(self.margin),
+            (own, other) => own.or(other).unwrap_or(0.0).max(better.margin),
         };
         // The factor keeps rounding errors from deciding.
-        worse.mean.value - self.mean.value <= margin * (1.0 + 1e-9)
+        worse.mean.value - better.mean.value <= margin * (1.0 + 1e-9)
     }
 }
 
@@ -59,7 +60,42 @@ pub(crate) enum Verdict {
 /// Ranks at least one entry.
 pub(crate) fn rank(mut entries: Vec<Entry>) -> Verdict {
     entries.sort_by(|a, b| a.mean.value.total_cmp(&b.mean.value));
-    let list = |entries: &[Entry]| join_list(&Vec::from_iter(entries.iter().map(|it| &it.description)));
+    let mut uncertain = Vec::new();
+    while let Some(index) = most_uncertain(&entries) {
+        uncertain.push(entries.remove(index));
+    }
+    let could_win = uncertain.iter().any(|entry| entry.ties_with(&entries[0]));
+    let rest = if uncertain.is_empty() {
+        String::new()
+    } else {
+        format!("; too uncertain to rank: {}", list(&uncertain))
+    };
+    match order(entries) {
+        Verdict::Single(text) => Verdict::Single(text),
+        Verdict::Winner(text) if !could_win => Verdict::Winner(text + &rest),
+        Verdict::Winner(text) | Verdict::Tie(text) => Verdict::Tie(text + &rest),
+        Verdict::Undecided(text) => Verdict::Undecided(text + &rest),
+    }
+}
+
+/// The entry with the widest confidence interval among those that tie with two entries that differ from each other.
+/// No place in the order would be right for it.
+fn most_uncertain(entries: &[Entry]) -> Option<usize> {
+    let spans_a_difference = |entry: &Entry| {
+        let tied = || entries.iter().filter(|other| entry.ties_with(other));
+        !entry.is_bound && tied().any(|one| tied().any(|other| !one.ties_with(other)))
+    };
+    let candidates = entries.iter().enumerate().filter(|(_, entry)| spans_a_difference(entry));
+    let widths = candidates.filter_map(|(index, entry)| Some((index, entry.mean.half_width?)));
+    widths.max_by(|a, b| a.1.total_cmp(&b.1)).map(|(index, _)| index)
+}
+
+fn list(entries: &[Entry]) -> String {
+    join_list(&Vec::from_iter(entries.iter().map(|entry| &entry.description)))
+}
+
+/// Groups sorted entries into ties.
+fn order(mut entries: Vec<Entry>) -> Verdict {
     if entries.len() == 1 {
         return Verdict::Single(list(&entries));
     }
@@ -95,13 +131,35 @@ mod tests {
     use super::*;
 
     fn verdict(rows: &[&str]) -> Verdict {
-        let entry = |row: &&str| Entry {
-            description: row.to_string(),
-            mean: Mean { value: row.trim_start_matches('≤').parse().unwrap(), half_width: None, runs: 1 },
-            margin: 1.0,
-            is_bound: row.starts_with('≤'),
+        let entry = |row: &&str| {
+            let mut numbers = row.trim_start_matches('≤').split('±').map(|number| number.parse().unwrap());
+            Entry {
+                description: row.to_string(),
+                mean: Mean { value: numbers.next().unwrap(), half_width: numbers.next(), runs: 1 },
+                margin: 1.0,
+                is_bound: row.starts_with('≤'),
+            }
         };
         rank(rows.iter().map(entry).collect())
+    }
+
+    #[test]
+    fn a_row_follows_only_rows_whose_intervals_lie_below_its_own() {
+        assert_eq!(
+            verdict(&["10±1", "20±1", "40±32"]),
+            Verdict::Tie("10±1, followed by 20±1; too uncertain to rank: 40±32".into())
+        );
+        assert_eq!(
+            verdict(&["10±1", "11±1", "30±19", "31±2"]),
+            Verdict::Tie(
+                "a tie between 10±1 and 11±1, followed by 31±2; too uncertain to rank: 30±19".into()
+            )
+        );
+        assert_eq!(
+            verdict(&["1±1", "10±1", "13±3", "16±1"]),
+            Verdict::Winner("1±1, followed by 10±1, then 16±1; too uncertain to rank: 13±3".into())
+        );
+        assert_eq!(verdict(&["10±1", "40±32"]), Verdict::Tie("a tie between 10±1 and 40±32".into()));
     }
 
     #[test]
