@@ -4,7 +4,7 @@
 //! sees only which thread wakes which, so it may queue the reading thread behind a peer that is computing,
 //! even though another core is idle. A peer socket's thread is woken by only one peer, and the scheduler
 //! keeps the two together, since one waits whenever the other works. When workers and a server share cores,
-//! this increases training throughput by a third (docs/internals/optimization-notes.md).
+//! this increases training throughput (docs/internals/optimization-notes.md).
 //!
 //! A peer socket is bound to the same address as the endpoint's main socket, and is connected to the peer.
 //! The kernel therefore delivers that peer's packets to it, and all others to the main socket. The peer
