@@ -102,7 +102,7 @@ def test_the_buffers_survive_a_first_round_that_a_combiner_cannot_use(study):
     assert load_file(study.path / "model.safetensors")["center"][0] == pytest.approx(1000, abs=5)
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @requires("keras", "jax")
 def test_keras_normalizes_with_the_statistics_of_the_pooled_data(study):
     data, model, output = run_study(study, KERAS, env={"KERAS_BACKEND": "jax"})

@@ -350,7 +350,7 @@ model.fit(x, x, batch_size=10, shuffle=False, verbose=0, callbacks=[windlass.ker
 """
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @requires("keras", "torch")
 def test_keras(workspace):
     errors = workspace.train(KERAS, "--workers 2 --servers 1").stderr

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use windlass_process_tests::schedule::seeds;
 use windlass_process_tests::{events, summary, train};
 
 /// Mean staleness and the fewest pushes of a worker, over the time in which all workers are active. Staleness
@@ -61,7 +60,7 @@ fn mean_staleness_of_five_workers_is_four_and_of_one_is_none() {
 #[test]
 fn backup_workers_go_on_where_shards_are_a_step_apart() {
     let folder = tempfile::tempdir().unwrap();
-    for seed in seeds(1) {
+    for seed in 1..=3 {
         let run = folder.path().join(format!("backup-{seed}"));
         let mode = "--mode sync --backup 1 --model softmax --servers 3 --workers 4 --epochs 2";
         train(&run, &format!("{mode} --seed {seed}")).end(Duration::from_secs(60)).well();
