@@ -78,9 +78,7 @@ pub(crate) fn train(
             thrown_away += u64::from(computed.take().is_some());
         }
     }
-    let mut report = progress.finish();
-    report.compute_us = microseconds(emulation.computing());
-    report.active_us = microseconds(started.elapsed());
+    let mut report = progress.finish(emulation.computing(), started.elapsed());
     report.exchange_us = microseconds(waiting);
     report.held_us = microseconds(holding);
     tracing::info!(thrown_away, computing_s = emulation.computing().as_secs_f64(), "overlap");

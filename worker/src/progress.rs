@@ -5,6 +5,8 @@ use std::time::{Duration, Instant};
 use windlass_common::ids::WorkerId;
 use windlass_common::wire::WorkerReport;
 
+use crate::training::microseconds;
+
 const LINE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Counts a worker's pushes, and logs their mean loss since the previous line.
@@ -35,9 +37,10 @@ impl Progress {
     }
 
     /// Logs the totals, and returns them as the report of a worker that has finished.
-    pub(crate) fn finish(mut self) -> WorkerReport {
+    pub(crate) fn finish(mut self, computing: Duration, active: Duration) -> WorkerReport {
         self.log("has finished");
-        WorkerReport { finished: true, ..self.report }
+        let (compute_us, active_us) = (microseconds(computing), microseconds(active));
+        WorkerReport { finished: true, compute_us, active_us, ..self.report }
     }
 
     fn log(&mut self, state: &str) {

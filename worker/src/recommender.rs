@@ -21,7 +21,7 @@ use crate::data::ratings::{RatingData, Ratings};
 use crate::emulation::Emulation;
 use crate::models::MatrixFactorization as Mf;
 use crate::progress::Progress;
-use crate::training::{check_loss, client_failure, microseconds};
+use crate::training::{check_loss, client_failure};
 
 /// Trains until the run is complete. `path` overrides the plan's data path on this node.
 pub(crate) fn train(
@@ -63,10 +63,7 @@ pub(crate) fn train(
         progress.add(work.work, loss);
         next = client.push_pull(dense, work, &mut bias).map_err(client_failure)?;
     }
-    let mut report = progress.finish();
-    report.compute_us = microseconds(emulation.computing());
-    report.active_us = microseconds(started.elapsed());
-    Ok(report)
+    Ok(progress.finish(emulation.computing(), started.elapsed()))
 }
 
 /// An L2 penalty of equal strength on every embedding row, which shrinks rows with few ratings the most. A

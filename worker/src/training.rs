@@ -268,9 +268,7 @@ fn run_steps(
         };
         (next, incoming) = pushed.map_err(client_failure)?;
     }
-    let mut report = progress.finish();
-    report.compute_us = microseconds(emulation.computing());
-    report.active_us = microseconds(started.elapsed());
+    let mut report = progress.finish(emulation.computing(), started.elapsed());
     // The client adds its own measurements to these times.
     report.encode_us = microseconds(overlap.times().copying);
     report.exchange_us = microseconds(overlap.times().exchange);

@@ -178,16 +178,7 @@ struct RowFileReader<'a> {
 
 impl<'a> RowFileReader<'a> {
     fn open(store: &'a dyn Store, file: &'a RowFile) -> Result<Self, CheckpointError> {
-        let stored =
-            store.open(&file.name).map_err(|error| CheckpointError::from_read_error(&file.name, error))?;
-        if stored.bytes != file.bytes {
-            return Err(CheckpointError::Length {
-                file: file.name.clone(),
-                found: stored.bytes,
-                expected: file.bytes,
-            });
-        }
-        Ok(Self { file, stored, hash: Xxh3::new() })
+        Ok(Self { file, stored: StoredFile::open(store, &file.name, file.bytes)?, hash: Xxh3::new() })
     }
 
     fn read(

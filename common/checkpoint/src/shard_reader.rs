@@ -34,15 +34,7 @@ pub(crate) struct ShardReader<'a> {
 impl<'a> ShardReader<'a> {
     /// Checks the length of a file, and reads its header.
     pub(crate) fn open(store: &'a dyn Store, file: &'a ShardFile) -> Result<Self, CheckpointError> {
-        let stored =
-            store.open(&file.name).map_err(|error| CheckpointError::from_read_error(&file.name, error))?;
-        if stored.bytes != file.bytes {
-            return Err(CheckpointError::Length {
-                file: file.name.clone(),
-                found: stored.bytes,
-                expected: file.bytes,
-            });
-        }
+        let stored = StoredFile::open(store, &file.name, file.bytes)?;
         let mut source = HashingReader { stored, hash: Xxh3::new(), position: 0 };
         match SafetensorsHeader::read(&mut source, file.bytes) {
             Ok(SafetensorsHeader { metadata, .. }) => Ok(Self { file, metadata, source }),

@@ -161,18 +161,7 @@ impl<'a> UpdatePass<'a> {
     /// # Panics
     /// Panics if the update has fewer than `at` parameters.
     pub fn split_at(self, at: usize) -> (Self, Self) {
-        let Self {
-            optimizer,
-            learning_rate,
-            update_number,
-            start,
-            current,
-            next,
-            gradient,
-            next_state,
-            previous_state,
-            visitor: _,
-        } = self;
+        let Self { start, current, next, gradient, next_state, previous_state, .. } = self;
         let (current, next) = (current.map(|current| current.split_at(at)), next.split_at_mut(at));
         let gradient = match gradient {
             UpdateGradient::Materialized(gradient) => {
@@ -187,21 +176,15 @@ impl<'a> UpdatePass<'a> {
             previous_state.map(|vectors| vectors.map(|vector| vector.split_at(at.min(vector.len()))));
         let [(first, first_rest), (second, second_rest)] = next_state;
         let left = Self {
-            optimizer,
-            learning_rate,
-            update_number,
-            start,
             current: current.map(|(left, _)| left),
             next: next.0,
             gradient: gradient.0,
             next_state: [first, second],
             previous_state: previous_state.map(|vectors| vectors.map(|(left, _)| left)),
             visitor: None,
+            ..self
         };
         let right = Self {
-            optimizer,
-            learning_rate,
-            update_number,
             start: start + at,
             current: current.map(|(_, right)| right),
             next: next.1,
@@ -209,6 +192,7 @@ impl<'a> UpdatePass<'a> {
             next_state: [first_rest, second_rest],
             previous_state: previous_state.map(|vectors| vectors.map(|(_, right)| right)),
             visitor: None,
+            ..self
         };
         (left, right)
     }
@@ -219,32 +203,7 @@ impl<'a> UpdatePass<'a> {
     /// L1 cache, and the mask of unchanged blocks. Offsets are multiples of
     /// [`BLOCK`](crate::placement::BLOCK).
     pub fn apply_and_visit(self, mut visitor: impl FnMut(usize, &[f32], UnchangedMask) + Send) {
-        let Self {
-            optimizer,
-            learning_rate,
-            update_number,
-            start,
-            current,
-            next,
-            gradient,
-            next_state,
-            previous_state,
-            visitor: _,
-        } = self;
-        let visitor: Option<&mut BlockVisitor<'_>> = Some(&mut visitor);
-        UpdatePass {
-            optimizer,
-            learning_rate,
-            update_number,
-            start,
-            current,
-            next,
-            gradient,
-            next_state,
-            previous_state,
-            visitor,
-        }
-        .apply();
+        UpdatePass { visitor: Some(&mut visitor), ..self }.apply();
     }
 
     /// Computes the update.

@@ -187,9 +187,10 @@ pub enum PushResult {
 }
 
 /// Specifies which replies a worker must receive for a push before it can make the next one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum AckPolicy {
     /// Wait until every shard has acknowledged the push with its final outcome.
+    #[default]
     Settled,
     /// Wait for every shard's receipt. The shards may still hold the push while the worker continues with its
     /// next step.

@@ -91,7 +91,7 @@ struct RoundResidualExport {
 
 /// A worker's protocol state: its cached parameter versions, its push in flight, and the replies that it
 /// awaits.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Worker {
     /// Whether a push completes once the shards hold it, or only once its outcome is known.
     ack_policy: AckPolicy,
@@ -142,28 +142,7 @@ pub struct Worker {
 impl Worker {
     /// Creates a worker that is waiting for admission to a run with the given number of shards.
     pub fn new(shards: usize, ack_policy: AckPolicy) -> Self {
-        Self {
-            ack_policy,
-            lookahead: 0,
-            has_two_buffers: false,
-            lineage: None,
-            latest_buffer: 0,
-            links: vec![ShardLink::default(); shards],
-            next: ResumePoint::default(),
-            in_flight: None,
-            held: None,
-            last_completed_push: None,
-            round_first_push: ResumePoint::default(),
-            last_residual_export: None,
-            pending_resume: None,
-            wants_parameters: false,
-            is_done: false,
-            is_ready: false,
-            has_new_clients: false,
-            has_obsolete_parameters: false,
-            is_repeat_push: false,
-            is_training_finished: false,
-        }
+        Self { ack_policy, links: vec![ShardLink::default(); shards], ..Self::default() }
     }
 
     /// Sets the number of gradients in flight, including the one being computed: 1 (the default) or 2.

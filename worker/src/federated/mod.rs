@@ -105,12 +105,7 @@ fn run<T>(
     let first = trainer.client.pull(&mut trainer.parameters).map_err(client_failure)?;
     let started = Instant::now();
     training_loop(&mut trainer, first)?;
-    let microseconds = |time: std::time::Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
-    Ok(WorkerReport {
-        compute_us: microseconds(trainer.emulation.computing()),
-        active_us: microseconds(started.elapsed()),
-        ..trainer.progress.finish()
-    })
+    Ok(trainer.progress.finish(trainer.emulation.computing(), started.elapsed()))
 }
 
 /// Whether a client drops out of a round, by chance or as a straggler whose work is dropped.

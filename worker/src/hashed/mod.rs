@@ -22,7 +22,7 @@ use crate::emulation::Emulation;
 use crate::federated;
 use crate::models::{BatchParameters, HashedModel, SparseBatch};
 use crate::progress::Progress;
-use crate::training::{check_loss, client_failure, microseconds};
+use crate::training::{check_loss, client_failure};
 use clients::HashedClients;
 pub use evaluation::Totals;
 
@@ -83,10 +83,7 @@ fn run_steps(
         progress.add(size, work.loss);
         next = client.push_pull(dense, work, &mut bias).map_err(client_failure)?;
     }
-    let mut report = progress.finish();
-    report.compute_us = microseconds(emulation.computing());
-    report.active_us = microseconds(started.elapsed());
-    Ok(report)
+    Ok(progress.finish(emulation.computing(), started.elapsed()))
 }
 
 /// Reads the batch of each step.
