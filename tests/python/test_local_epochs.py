@@ -14,6 +14,10 @@ for epoch in EPOCHS(5):
         (w,) = run.share([w + 1], examples=4)
 run.finish()
 """
+CLIENTS = """
+import numpy as np, windlass
+windlass.train_clients(lambda parameters, _: (parameters, 1, {}), [np.zeros(1)], clients=3, rounds=1)
+"""
 JAX = """
 import jax.numpy as jnp, windlass.jax
 share = windlass.jax.join({"w": jnp.zeros(1)})
@@ -51,3 +55,9 @@ def test_an_update_has_several_epochs_and_the_weight_of_one(workspace, source):
 def test_a_round_cannot_also_be_a_number_of_steps(workspace):
     done = workspace.train(NUMPY, "--workers 1 --mode fedavg --local-epochs 2 --sync-every 3", code=2)
     assert "`--local-epochs` cannot be used with `--sync-every`" in done.stderr
+
+
+@pytest.mark.parametrize("flag", ["--local-epochs", "--sync-every"])
+def test_a_client_function_sets_the_length_of_its_own_round(workspace, flag):
+    done = workspace.train(CLIENTS, f"--workers 1 --mode fedavg --rounds 1 {flag} 2", code=2)
+    assert f"`{flag}` cannot be used with train_clients()" in done.stderr

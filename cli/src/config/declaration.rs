@@ -34,17 +34,15 @@ impl RunConfig {
             return Err(Failure::usage("`--rounds` cannot be used with a Flower app")
                 .with_hint("its ServerApp decides the rounds, so use `--run-config`"));
         }
-        if plan.mode.local().is_some_and(|local| local.passes > 1) {
-            if script.share.is_none() {
-                return Err(Failure::usage(
-                    "`--local-epochs` cannot be used with train_clients() or a Flower app",
-                )
-                .with_hint("set the epochs in the function that trains a client"));
-            }
-            if plan.training.interval.is_some() {
-                return Err(Failure::usage("`--local-epochs` cannot be used with `--sync-every`")
-                    .with_hint("both set the length of a round, so remove one"));
-            }
+        let has_local_epochs = plan.mode.local().is_some_and(|local| local.passes > 1);
+        if script.share.is_none() && (has_local_epochs || self.given.has("sync-every")) {
+            let flag = if has_local_epochs { "--local-epochs" } else { "--sync-every" };
+            let message = format!("`{flag}` cannot be used with train_clients() or a Flower app");
+            return Err(Failure::usage(message).with_hint("set this in the function that trains a client"));
+        }
+        if has_local_epochs && plan.training.interval.is_some() {
+            return Err(Failure::usage("`--local-epochs` cannot be used with `--sync-every`")
+                .with_hint("both set the length of a round, so remove one"));
         }
         let planned = plan.aggregator.rule.as_ref().filter(|rule| rule.is_of_app());
         if script.aggregates.as_ref() != planned.map(|rule| &rule.name) {
