@@ -130,7 +130,9 @@ def test_a_stopped_run_resumes(workspace, flags, stop):
     launcher = start_paused(workspace, flags)
     processes = children(launcher)
     launcher.send_signal(stop)
-    launcher.finish(code=None)
+    stopped = launcher.finish(code=None)
+    if stop == signal.SIGTERM and "diloco" not in flags:
+        assert "starts over unless it loads its own checkpoint; resume with: " in stopped.stderr
     until(lambda: not any(map(is_running, processes)))
     resume = ["windlass", "train", "--resume", "run", "--", torch_python(), "-m", "windlass", "script.py"]
     workspace.run(*resume)

@@ -1,8 +1,7 @@
-//! Reads large datagrams one at a time, so that each stays in the CPU cache until its bytes reach their
-//! destination.
+//! Reads large datagrams one at a time, which saves about 10 MB of memory in each process.
 //!
 //! Quinn normally reads and copies a batch of 32 datagrams, then decrypts them, and only then lets the
-//! application read them. A payload of large datagrams therefore passes through main memory several times.
+//! application read them. Large datagrams therefore occupy 32 buffers, and a copy of each.
 //! `UnbatchedSocket` lets each datagram be fully processed before the next one is read into the same buffers.
 //!
 //! On a peer socket, it also drops datagrams from any other sender.
