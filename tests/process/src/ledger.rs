@@ -16,12 +16,20 @@ pub struct Ledger {
     workers: u64,
 }
 
-/// The state of the shards in a checkpoint of a run.
-fn checkpoint(run: &Path, number: u64) -> Value {
+/// The manifest of a checkpoint of a run.
+///
+/// # Panics
+/// If there is none.
+pub fn manifest(run: &Path, number: u64) -> Value {
     let file = run.join(format!("checkpoints/checkpoint-{number:08}/manifest"));
     let text = std::fs::read_to_string(file).expect("the checkpoint is still there");
     let (_, body) = text.split_once('\n').expect("a line comes before the body");
-    serde_json::from_str::<Value>(body).expect("the body is JSON")["state"]["shards"].take()
+    serde_json::from_str(body).expect("the body is JSON")
+}
+
+/// The state of the shards in a checkpoint of a run.
+fn checkpoint(run: &Path, number: u64) -> Value {
+    manifest(run, number)["state"]["shards"].take()
 }
 
 /// Removes the events that a checkpoint does not hold, and checks that the log has all those that it does.

@@ -50,31 +50,31 @@ fn killed(folder: &Path, flags: &str, every: u64) -> (PathBuf, Vec<f64>) {
     let (run, times) = (folder.join("killed"), seeds(3));
     let (count_of_kills, mut draws) = (times.end - times.start, Draws::new(times.start));
     let mut running = train(&run, &format!("{flags} --restarts 1000"));
-    let mut waits = Vec::new();
     for time in 0..count_of_kills {
         until_full(&run, &mut running, draws.number(every / 4..every) as usize);
         let server = if time % 2 == 0 { "server-1" } else { "server-0" };
         send(child(running.id(), server, None), Signal::KILL);
-        let us = |line: &Value| line["at_us"].as_u64().expect("every line has its time");
-        let is_step = |line: &Value| line["event"] == "applied";
-        // What had been made and not yet written is written when it has gone on.
-        let (went_on, first) = until("it makes a step", || {
+        // Parsing the growing log here would take so long that the run could finish before the last kill.
+        until("it makes a step", || {
             let log = log(&run);
-            if count_of("went on", &log) as u64 <= time || count_of("applied", since_gone_on(&log)) == 0 {
-                return None;
-            }
-            let all = lines(&run);
-            let went_on = all.iter().filter(|line| line["event"] == "went on").nth(time as usize).map(us)?;
-            let first = all.iter().filter(|line| is_step(line)).map(us).filter(|at| *at > went_on).min();
-            first.map(|first| (went_on, first))
+            let has_failed_over = count_of("went on", &log) as u64 > time;
+            (has_failed_over && count_of("applied", since_gone_on(&log)) > 0).then_some(())
         });
-        let all = lines(&run);
-        let before = all.iter().filter(|line| is_step(line)).map(us).filter(|at| *at < went_on).max();
-        waits.push((first - before.expect("it has made steps before")) as f64 / 1e6);
     }
     running.end(WITHIN).well();
-    assert_eq!(count(&lines(&run), "went on") as u64, count_of_kills);
-    assert_eq!(count(&lines(&run), "restored"), 0, "nothing went back");
+    let all = lines(&run);
+    assert_eq!(count(&all, "went on") as u64, count_of_kills);
+    assert_eq!(count(&all, "restored"), 0, "nothing went back");
+    let times_of = |event: &str| {
+        let lines = all.iter().filter(|line| line["event"] == event);
+        BTreeSet::from_iter(lines.map(|line| line["at_us"].as_u64().expect("every line has its time")))
+    };
+    let steps = times_of("applied");
+    let mut waits = Vec::from_iter(times_of("went on").into_iter().map(|failover| {
+        let before = steps.range(..failover).next_back().expect("it has made steps before");
+        let after = steps.range(failover..).next().expect("it has made steps since");
+        (after - before) as f64 / 1e6
+    }));
     waits.sort_unstable_by(f64::total_cmp);
     println!("from the last step before to the first after, in seconds: {waits:?}");
     (run, waits)

@@ -8,7 +8,7 @@ use windlass_process_tests::kills::{
     FEDAVG, SYNC, WITHIN, copy_folder, gone, kill_all, killed_again_and_again, restored, resume, same,
     since_restored,
 };
-use windlass_process_tests::ledger::Ledger;
+use windlass_process_tests::ledger::{Ledger, manifest};
 use windlass_process_tests::schedule::sweep;
 use windlass_process_tests::{
     child, count_of, count_of_pushes, in_time, lines, log, model, program, reach, send, since, start,
@@ -108,23 +108,27 @@ fn who_is_to_be_started_for_two_reasons_is_started_once() {
 #[test]
 fn a_checkpoint_of_two_servers_restores_on_others_and_a_damaged_one_is_passed_over() {
     let folder = tempfile::tempdir().unwrap();
-    let adam = format!("{SYNC} --optimizer adam --lr 0.001");
+    let adam = SYNC.replace("--epochs 0.5", "--optimizer adam --lr 0.001 --schedule constant --warmup 0");
     let [whole, run] = ["whole", "run"].map(|name| folder.path().join(name));
-    train(&whole, &adam).end(WITHIN).well();
-    let running = train(&run, &format!("{adam} --checkpoint-every 100steps --keep 3"));
+    // A slow disk delays checkpoints but not training, so the length is chosen only after the kill.
+    let running = train(&run, &format!("{adam} --epochs 1000 --checkpoint-every 100steps --keep 3"));
     in_time(&run, "three checkpoints", || {
         (lines(&run).iter().filter(|l| l["event"] == "checkpoint").count() >= 3).then_some(())
     });
     kill_all(running, &["server-0", "server-1", "worker-0", "worker-1"]);
+    let newest = fs::read_dir(run.join("checkpoints")).unwrap().map(|e| e.unwrap().path());
+    let newest = newest.filter(|folder| folder.join("manifest").exists()).max().unwrap();
+    let number: u64 =
+        newest.file_name().unwrap().to_str().unwrap().rsplit('-').next().unwrap().parse().unwrap();
+    let epochs = format!("--epochs {}", manifest(&run, number)["examples"].as_f64().unwrap() / 60e3 + 0.15);
+    train(&whole, &format!("{adam} {epochs}")).end(WITHIN).well();
     for servers in sweep(2, ["1", "3", "5"]) {
         let copy = folder.path().join(format!("on-{servers}"));
         copy_folder(&run, &copy);
-        resume(&copy, &format!("--servers {servers}")).end(WITHIN).well();
+        resume(&copy, &format!("--servers {servers} {epochs}")).end(WITHIN).well();
         assert_eq!(model(&whole), model(&copy), "on {servers} servers");
     }
     // One byte of the newest is another: the one before it is as good, and only farther back.
-    let newest = fs::read_dir(run.join("checkpoints")).unwrap().map(|e| e.unwrap().path());
-    let newest = newest.filter(|folder| folder.join("manifest").exists()).max().unwrap();
     let shard = newest.join("shard-001.safetensors");
     let mut bytes = fs::read(&shard).unwrap();
     let middle = bytes.len() / 2;
@@ -133,10 +137,8 @@ fn a_checkpoint_of_two_servers_restores_on_others_and_a_damaged_one_is_passed_ov
     start("windlass", &["checkpoint", "verify", text(&run)], folder.path())
         .end(WITHIN)
         .failed(3, &["shard-001.safetensors", "checksum"]);
-    resume(&run, "").end(WITHIN).well();
+    resume(&run, &epochs).end(WITHIN).well();
     let restored = lines(&run).into_iter().find(|l| l["event"] == "restored").unwrap();
-    let number: u64 =
-        newest.file_name().unwrap().to_str().unwrap().rsplit('-').next().unwrap().parse().unwrap();
     assert_eq!(restored["checkpoint"], number - 1);
     assert_eq!(model(&whole), model(&run));
 }
