@@ -211,6 +211,17 @@ def test_the_resume_command_repeats_the_flag(workspace):
     assert f"--resume run {TWO} -- " in launcher.finish(130).stderr
 
 
+@requires("torch")
+def test_resuming_a_ddp_script_without_the_flag_asks_for_it(workspace):
+    launcher = start(workspace, START + "if index == 0: train(10**9)")
+    launcher.until(lambda: workspace.events("applied"))
+    launcher.terminate()
+    launcher.finish(130)
+    python, name = workspace.write("import torch\ntorch.distributed.init_process_group()")
+    done = workspace.run("windlass", "train", "--resume", "run", "--", python, "-m", "windlass", name, code=5)
+    assert "pass `--nproc-per-worker` again" in done.stderr
+
+
 def test_every_node_of_join_starts_its_processes(workspace):
     finish(*workspace.join(TRAIN, TWO))
     assert ranks(workspace.path) == [0, 0, 1, 1]

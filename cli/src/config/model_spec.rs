@@ -103,7 +103,8 @@ impl ModelSpec {
             (false, None) => self.check_share(plan)?,
             _ => {
                 let message = "cannot resume: only one of the run and the script uses a process group";
-                return Err(Failure::new(Exit::Run, message).with_hint("start a new run"));
+                let hint = "pass `--nproc-per-worker` again if the run had it, or else start a new run";
+                return Err(Failure::new(Exit::Run, message).with_hint(hint));
             }
         }
         let stored = &plan.model;
