@@ -249,6 +249,11 @@ fn adapt(command: &str, flag: Arg) -> Arg {
         ("serve", "stall_timeout") => described(flag, "How long a site may delay the end of training [default: 10min]"),
         ("flower", "mode") => described(flag.default_value("fedavg"), "fedavg, fedbuff or fedasync [default: fedavg]"),
         ("flower", "clients") => described(flag, "Number of clients (supernodes) [default: 10]"),
+        ("flower", "fraction") => described(flag, "Fraction of the clients in each fedavg round [default: the strategy's]"),
+        ("flower", "local_lr") => described(flag, "Learning rate of the clients, which replaces {lr} in --run-config"),
+        ("flower", "metric") => described(flag, "Metric of the app's evaluation that --target refers to"),
+        ("serve", "sync_every") => described(flag, "Local steps, or time such as 60s, in a script's round [default: one epoch]"),
+        ("serve", "batch_size") => described(flag, "Batch size of a built-in model at each site [default: 10]"),
         ("flower" | "serve" | "machine", "command") => flag.hide(true),
         ("compare", "lr") => described(flag, "Learning rate, or auto to tune it for each mode [default: 0.1 for sgd]")
             .long_help(
