@@ -35,7 +35,8 @@ impl RunConfig {
                 .with_hint("its ServerApp decides the rounds, so use `--run-config`"));
         }
         let has_local_epochs = plan.mode.local().is_some_and(|local| local.passes > 1);
-        if script.share.is_none() && (has_local_epochs || self.given.has("sync-every")) {
+        let has_local_steps = plan.mode.local().is_some() && self.given.has("sync-every");
+        if script.share.is_none() && (has_local_epochs || has_local_steps) {
             let flag = if has_local_epochs { "--local-epochs" } else { "--sync-every" };
             let message = format!("`{flag}` cannot be used with train_clients() or a Flower app");
             return Err(Failure::usage(message).with_hint("set this in the function that trains a client"));
