@@ -10,6 +10,7 @@ use super::rules::RULES;
 use super::run_config::RunConfig;
 use crate::args::{HostingFlag, is_listed};
 use crate::error::{Failure, Outcome};
+use crate::ui::remark_once;
 
 /// The flags that configure the servers' optimizer.
 const OPTIMIZER_FLAGS: [&str; 5] = ["optimizer", "lr", "weight-decay", "schedule", "warmup"];
@@ -34,16 +35,21 @@ impl RunConfig {
             return Err(Failure::usage("`--rounds` cannot be used with a Flower app")
                 .with_hint("its ServerApp decides the rounds, so use `--run-config`"));
         }
-        let has_local_epochs = plan.mode.local().is_some_and(|local| local.passes > 1);
-        let has_local_steps = plan.mode.local().is_some() && self.given.has("sync-every");
-        if script.share.is_none() && (has_local_epochs || has_local_steps) {
-            let flag = if has_local_epochs { "--local-epochs" } else { "--sync-every" };
-            let message = format!("`{flag}` cannot be used with train_clients() or a Flower app");
-            return Err(Failure::usage(message).with_hint("set this in the function that trains a client"));
+        if plan.mode.local().is_some_and(|local| local.passes > 1) {
+            if script.share.is_none() {
+                return Err(Failure::usage(
+                    "`--local-epochs` cannot be used with train_clients() or a Flower app",
+                )
+                .with_hint("set the epochs in the function that trains a client"));
+            }
+            if plan.training.interval.is_some() {
+                return Err(Failure::usage("`--local-epochs` cannot be used with `--sync-every`")
+                    .with_hint("both set the length of a round, so remove one"));
+            }
         }
-        if has_local_epochs && plan.training.interval.is_some() {
-            return Err(Failure::usage("`--local-epochs` cannot be used with `--sync-every`")
-                .with_hint("both set the length of a round, so remove one"));
+        // Released versions accepted the flag, and their runs may have to repeat it to resume.
+        if script.share.is_none() && plan.mode.local().is_some() && self.given.has("sync-every") {
+            remark_once("note: `--sync-every` has no effect on train_clients() or a Flower app");
         }
         let planned = plan.aggregator.rule.as_ref().filter(|rule| rule.is_of_app());
         if script.aggregates.as_ref() != planned.map(|rule| &rule.name) {
