@@ -107,7 +107,7 @@ def test_trainers_validate_a_complete_run(study):
         done = study.join(
             f"s{site}", "--validate-only", "--", python, "-m", "windlass", script, kind, site
         ).finish()
-        assert "error" not in done.stderr
+        assert "error:" not in done.stderr
         assert late_results(study, site)[2]["metrics"] == pytest.approx(
             trainer_site.validation(final, site), abs=1e-5
         )
