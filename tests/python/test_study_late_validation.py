@@ -107,7 +107,8 @@ def test_trainers_validate_a_complete_run(study):
         done = study.join(
             f"s{site}", "--validate-only", "--", python, "-m", "windlass", script, kind, site
         ).finish()
-        assert "error:" not in done.stderr
+        # TensorFlow, if it is installed, prints a notice about round-off.
+        assert "error" not in done.stderr.replace("round-off errors", "")
         assert late_results(study, site)[2]["metrics"] == pytest.approx(
             trainer_site.validation(final, site), abs=1e-5
         )
