@@ -130,7 +130,6 @@ def test_what_is_not_supported_raises_by_name_and_leaves_the_group_usable(worksp
         lambda: dist.recv(x),
         lambda: dist.broadcast(x.to_sparse(), 0),
         lambda: dist.all_reduce(x, dist.ReduceOp.BAND),
-        lambda: dist.monitored_barrier(),
         lambda: dist.distributed_c10d._get_default_store().get("key"),
     ]:
         try:
@@ -148,7 +147,6 @@ def test_what_is_not_supported_raises_by_name_and_leaves_the_group_usable(worksp
         "recv without a source",
         "sparse",
         "BAND",
-        "monitored_barrier",
         "Store",
     ]
     for record in ranks.records(workspace):
@@ -267,6 +265,26 @@ def test_too_many_calls_at_once_are_rejected(workspace):
         work.wait()
     """
     assert "more than 256 calls in progress" in ranks.train(workspace, source, code=5).stderr
+
+
+def test_monitored_barrier_waits_for_all_ranks_unless_pytorch_reserves_it_for_gloo(workspace):
+    source = """
+    dist.init_process_group()
+    if rank == 0:
+        time.sleep(0.2)
+        touch("arrived")
+    try:
+        dist.monitored_barrier()
+        record(waited=os.path.exists("arrived"))
+    except ValueError as error:
+        record(error=str(error))
+    """
+    ranks.train(workspace, source)
+    outcomes = [{"waited": True}]
+    if torch.__version__ < "2.16":
+        outcomes.append({"error": "monitored_barrier is only implemented for GLOO backend."})
+    first, second = ranks.records(workspace)
+    assert first == second and first in outcomes
 
 
 def test_a_temporary_group_has_the_monitored_barrier_that_lightning_prepares_data_with(workspace):
