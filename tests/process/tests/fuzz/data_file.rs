@@ -41,7 +41,9 @@ pub(crate) fn check<T: Debug + PartialEq>(input: &[u8], read: fn(&Path) -> Resul
         read(file.path()).inspect_err(|error| assert!(error.to_string().contains(name), "{error}")).ok()
     };
     let result = read_text(input);
+    // The signature of R's data files is text with line breaks, which is an ordinary title with other line endings.
     if let Ok(text) = str::from_utf8(input)
+        && !text.starts_with("RDX")
         && !text.contains(|character: char| character.is_control() && !matches!(character, '\n' | '\t'))
     {
         assert_eq!(result, read_text(text.replace('\n', "\r\n").as_bytes()));
