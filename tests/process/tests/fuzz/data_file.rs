@@ -43,7 +43,7 @@ pub(crate) fn check<T: Debug + PartialEq>(input: &[u8], read: fn(&Path) -> Resul
     let result = read_text(input);
     // The signature of R's data files is text with line breaks, which is an ordinary title with other line endings.
     if let Ok(text) = str::from_utf8(input)
-        && !text.starts_with("RDX")
+        && !matches!(text.get(..7), Some("RDX2\nX\n" | "RDX3\nX\n"))
         && !text.contains(|character: char| character.is_control() && !matches!(character, '\n' | '\t'))
     {
         assert_eq!(result, read_text(text.replace('\n', "\r\n").as_bytes()));
