@@ -93,7 +93,11 @@ def test_its_example_is_ranked_on_equal_terms(tmp_path):
     command = ["bash", "-ec", example.replace("in 1 2 3", "in 1")]
     output = subprocess.check_output(command, cwd=tmp_path, text=True, timeout=2 * TIMEOUT_S)
     summary = " ".join(output.rpartition("Summary")[2].split())
-    assert "Shortest time to 95%" in summary and "cannot be ranked" not in summary
+    # The order by time depends on the machine's load, and may be a tie. The order by traffic does not.
+    by_time = re.search(r"- (Shortest time to 95%:|Time to 95%: a tie between) (.*?) - ", summary)
+    assert by_time, output
+    assert sorted(re.findall(r"(\w+) with [\d.]+ s", by_time[2])) == ["async", "fedavg", "sync"], output
+    assert "Least traffic to 95%: fedavg with" in summary and "cannot be ranked" not in summary, output
     # A report of existing runs does not know how their learning rates were chosen.
     assert set(re.findall(r"\[([a-z-]+)\]", summary)) <= {
         "untuned-learning-rate",
