@@ -174,3 +174,49 @@ def test_comparison_of_a_ddp_script_is_reported_and_completed(project):
     assert len(sync["runs"][0]["curve"]) == 8
     assert sync["runs"][0]["at_end"]["loss"] == pytest.approx(0.0168, abs=1e-4)
     complete_comparison(project / "compare-ddp", "--", torch_python(), "-m", "windlass", "ddp.py")
+
+
+@needs("torch", "safetensors")
+@pytest.mark.parametrize("mode", ["sync", "async", "fedavg"])
+@pytest.mark.ci
+def test_script_with_a_schedule_resumes_in_each_mode(mode, tmp_path):
+    runs = shutil.copytree(RELEASED / "50f06f93/runs", tmp_path / "runs")
+    output = run(["windlass", "train", "--resume", mode, "--", torch_python(), "train.py"], runs)
+    assert "epoch 0" not in output and float(re.search(r"accuracy (\S+)", output)[1]) > 0.85
+    if mode != "async":
+        assert_same_model(runs / mode)
+
+
+@needs("torch")
+@pytest.mark.ci
+def test_ddp_script_with_running_statistics_resumes_in_async(tmp_path):
+    scripts = shutil.copytree(RELEASED / "50f06f93/scripts", tmp_path / "scripts")
+    script = torch_python(), "-m", "windlass", "ddp.py"
+    output = run(["windlass", "train", "--resume", "ddp-async", "--", *script], scripts)
+    assert re.findall(r"^epoch (\d)$", output, re.MULTILINE) == list("34567")
+    assert float(re.search(r"accuracy (\S+)", output)[1]) > 0.85
+
+
+@pytest.mark.parametrize(
+    ("name", "rows"),
+    [("libsvm", "new.libsvm"), pytest.param("partitioned", "new.parquet", marks=pytest.mark.slow)],
+)
+def test_run_on_a_table_resumes_to_the_same_predictions(name, rows, tmp_path):
+    tables = shutil.copytree(RELEASED / "50f06f93/tables", tmp_path / "tables")
+    resume(tables / name)
+    found = run(["windlass", "predict", name, "--data", rows], tables).splitlines()
+    found, expected = (
+        np.loadtxt(lines, delimiter=",", skiprows=1) for lines in (found, tables / f"{name}.predictions.csv")
+    )
+    np.testing.assert_allclose(found, expected, rtol=0, atol=2e-4)
+
+
+def test_finished_comparison_is_reported_with_the_same_results(tmp_path):
+    output = run(["windlass", "report", RELEASED / "50f06f93/runs/comparison", "--out", "report"], tmp_path)
+    assert all(rmse in output for rmse in ("0.2127", "0.2161", "0.5502"))
+
+
+@needs("torch", "safetensors")
+@pytest.mark.slow
+def test_run_on_parquet_resumes_to_the_same_predictions(tmp_path):
+    run(["bash", RELEASED / "50f06f93/runs/check.sh"], tmp_path)

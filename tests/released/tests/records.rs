@@ -14,6 +14,7 @@ fn files(name: &str) -> Vec<PathBuf> {
     let runs = ["efa2f69/runs", "09acf24/scripts", "6527de78/scripts"]
         .into_iter()
         .chain(["f2d4cbfb/runs", "f2d4cbfb/federated", "f2d4cbfb/scripts"])
+        .chain(["50f06f93/runs", "50f06f93/scripts", "50f06f93/tables"])
         .flat_map(|d| fs::read_dir(root.join(d)).unwrap());
     let files: Vec<_> = runs.map(|run| run.unwrap().path().join(name)).filter(|file| file.exists()).collect();
     assert!(!files.is_empty(), "no release has a file {name}");
