@@ -13,6 +13,7 @@ use std::ops::Range;
 
 use crate::ids::{ShardId, VariableId};
 use crate::layout::Layout;
+use crate::wire::PayloadSlice;
 
 /// The alignment of slices within their variable, in parameters. It ensures that a codec block never
 /// straddles two slices.
@@ -59,6 +60,8 @@ pub struct Placement {
     ranges: Vec<Range<usize>>,
     /// The number of consecutive parts of the model that are each placed on their own shards.
     buckets: u32,
+    /// For each variable, whether it is sent as float32 with any codec. It is empty if none is.
+    is_exact: Vec<bool>,
 }
 
 /// The part of a variable that lies in one bucket.
@@ -130,7 +133,22 @@ impl Placement {
                 from..slices.partition_point(|s| s.shard.0 <= shard)
             })
             .collect();
-        Ok(Self { slices, ranges, buckets })
+        Ok(Self { slices, ranges, buckets, is_exact: Vec::new() })
+    }
+
+    /// Marks the variables that are sent as float32 with any codec.
+    #[must_use]
+    pub fn with_exact_variables(self, is_exact: Vec<bool>) -> Self {
+        Self { is_exact, ..self }
+    }
+
+    /// Describes the slice with this number for a payload.
+    ///
+    /// # Panics
+    /// If there is no such slice.
+    pub fn part(&self, slice: u32) -> PayloadSlice {
+        let Slice { variable, len, .. } = self.slices[slice as usize];
+        PayloadSlice { slice, elements: len, is_exact: self.is_exact.get(variable.index()) == Some(&true) }
     }
 
     /// The number of buckets. Shard `n` holds a part of bucket `n % buckets`, and bucket 0 has the first variables.

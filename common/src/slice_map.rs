@@ -46,7 +46,7 @@ impl SliceMap {
             let slices: &mut Vec<SliceRange> = &mut shards[shard];
             flat_order.push((shard, slices.len()));
             slices.push(SliceRange {
-                part: PayloadSlice { slice, elements: s.len },
+                part: placement.part(slice),
                 shard,
                 index: slices.len(),
                 variable: s.variable,

@@ -258,9 +258,11 @@ impl Client {
         self.call(py, |joined| joined.client.leave_groups())
     }
 
-    /// Starts the run again with these variables: a name, a shape, and whether it is a running statistic.
-    fn define_model(&self, py: Python<'_>, variables: Vec<(String, Vec<u64>, bool)>) -> PyResult<()> {
-        let variable = |(name, shape, is_statistic)| ModelVariable { name, shape, is_statistic };
+    /// Starts the run again with these variables: a name, a shape, whether it is a running statistic, and whether it
+    /// is frozen.
+    fn define_model(&self, py: Python<'_>, variables: Vec<(String, Vec<u64>, bool, bool)>) -> PyResult<()> {
+        let variable =
+            |(name, shape, is_statistic, is_frozen)| ModelVariable { name, shape, is_statistic, is_frozen };
         self.call(py, |joined| joined.client.define_model(variables.into_iter().map(variable).collect()))
     }
 
@@ -304,6 +306,20 @@ impl Client {
     /// The number of updates in a full round, or None in a mode without rounds.
     fn cohort(&self) -> Option<u32> {
         if let Mode::Fedavg(fedavg) = &self.plan.mode { Some(fedavg.cohort) } else { None }
+    }
+
+    /// The indices of the running statistics for which a push holds the values, rather than their change.
+    fn mixed_variables(&self) -> Vec<usize> {
+        let statistics = self.plan.model.statistics().into_iter().enumerate();
+        statistics
+            .filter(|&(_, is_one)| is_one && self.plan.mode.mixes_statistics())
+            .map(|(i, _)| i)
+            .collect()
+    }
+
+    /// The seed in the run's plan.
+    fn seed(&self) -> u64 {
+        self.plan.seed
     }
 
     /// Whether the run has no planned length, and ends when its scripts do.

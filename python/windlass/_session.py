@@ -246,8 +246,8 @@ def _connect(link: Launcher, replica: Replica, declaration: _Declaration) -> tup
     if optimizer is not None:
         options["optimizer"] = optimizer.spec
     if share != "average":
-        options["updates"] = _update_rules(variables, optimizer)
         options["frozen"] = [name for name in replica.names_of(Kind.FROZEN) if name in variables.places]
+        options["updates"] = _update_rules(variables, optimizer, options["frozen"])
     if link.is_described:
         options["saved"] = _save_other_tensors(link, replica, variables)
     with _initial_tables_file(link, replica.tables) as file:
@@ -263,16 +263,6 @@ def _connect(link: Launcher, replica: Replica, declaration: _Declaration) -> tup
     connection.initial_tables = initial_tables
     connection.watch_run()
     _agreement.compare(link)
-    if (
-        link.has_weight_decay
-        and share == "updates"
-        and Kind.FROZEN in map(replica.kinds().get, variables.names)
-    ):
-        warn(
-            "frozen-weight-decay",
-            "`--weight-decay` also shrinks the frozen parameters",
-            hint="remove the flag, and set the weight decay on the script's optimizer",
-        )
     return connection, starting_digest
 
 
@@ -308,9 +298,12 @@ def _load_initial_model(link: Launcher, replica: Replica, variables: Variables, 
         raise
 
 
-def _update_rules(variables: Variables, optimizer: ServerOptimizer | None) -> list[dict[str, Any]]:
+def _update_rules(
+    variables: Variables, optimizer: ServerOptimizer | None, frozen: list[str]
+) -> list[dict[str, Any]]:
     """Returns how the servers update each variable, or nothing if they update all in the same way."""
-    settings = {} if optimizer is None else optimizer.settings
+    settings = {name: {"rate": 1.0, "weight_decay": 0.0} for name in frozen}
+    settings |= {} if optimizer is None else optimizer.settings
     rules = [
         {"by": "change"}
         if name in variables.statistics

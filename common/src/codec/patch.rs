@@ -14,6 +14,7 @@ mod sparse;
 
 use super::error::CodecError;
 use super::kind::Codec;
+use super::plain;
 use sparse::SparsePatch;
 
 /// The smallest top-k fraction that patches support, in millionths: one parameter per block.
@@ -27,9 +28,13 @@ pub struct Patch(PatchKind);
 enum PatchKind {
     Sparse(SparsePatch),
     Quantized,
+    Exact,
 }
 
 impl Patch {
+    /// The patch that replaces every parameter with its float32 value.
+    pub const EXACT: Self = Self(PatchKind::Exact);
+
     /// Returns the patch format for `codec`. Only int4, and top-k with at least one element per block, have
     /// one.
     pub fn for_codec(codec: Codec) -> Option<Self> {
@@ -47,6 +52,7 @@ impl Patch {
         match self.0 {
             PatchKind::Sparse(sparse) => sparse.bytes(len),
             PatchKind::Quantized => super::int4::encoded_bytes(len),
+            PatchKind::Exact => len.saturating_mul(4),
         }
     }
 
@@ -60,6 +66,10 @@ impl Patch {
         match self.0 {
             PatchKind::Sparse(sparse) => sparse.write(values, reference, out),
             PatchKind::Quantized => quantized::write(values, reference, out),
+            PatchKind::Exact => {
+                plain::encode(values, out);
+                reference.copy_from_slice(values);
+            }
         }
     }
 
@@ -80,6 +90,7 @@ impl Patch {
         match self.0 {
             PatchKind::Sparse(sparse) => sparse.check(bytes, values),
             PatchKind::Quantized => quantized::check(bytes, values),
+            PatchKind::Exact => Ok(()),
         }
     }
 
@@ -93,6 +104,7 @@ impl Patch {
         match self.0 {
             PatchKind::Sparse(sparse) => sparse.apply(bytes, slice),
             PatchKind::Quantized => quantized::apply(bytes, slice),
+            PatchKind::Exact => plain::decode(bytes, slice),
         }
     }
 }

@@ -182,12 +182,24 @@ impl Codec {
     pub fn decode_places(
         self,
         ranges: impl IntoIterator<Item = Range<usize>>,
+        bytes: &[u8],
+        out: &mut [f32],
+    ) -> Result<(), CodecError> {
+        Self::decode_mixed(ranges.into_iter().map(|range| (self, range)), bytes, out)
+    }
+
+    /// Like [`decode_places`](Self::decode_places), with a codec for each slice.
+    ///
+    /// # Errors
+    /// As [`decode_places`](Self::decode_places).
+    pub fn decode_mixed(
+        slices: impl IntoIterator<Item = (Self, Range<usize>)>,
         mut bytes: &[u8],
         out: &mut [f32],
     ) -> Result<(), CodecError> {
-        for range in ranges {
-            let (slice, rest) = self.split_first_slice(range.len(), bytes)?;
-            self.decode(slice, &mut out[range])?;
+        for (codec, range) in slices {
+            let (slice, rest) = codec.split_first_slice(range.len(), bytes)?;
+            codec.decode(slice, &mut out[range])?;
             bytes = rest;
         }
         match bytes.is_empty() {

@@ -375,6 +375,11 @@ impl Model {
         }
     }
 
+    /// For each variable, whether its rule is [`UpdateRule::Change`]. The result may be empty if none is.
+    pub fn statistics(&self) -> Vec<bool> {
+        self.updates.iter().map(|rule| *rule == UpdateRule::Change).collect()
+    }
+
     /// Compares the model's tensors with these names and shapes, in order. Describes the first pair that differs,
     /// with the model's tensor first.
     pub fn first_difference<'a>(
@@ -410,8 +415,9 @@ pub enum UpdateRule {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         weight_decay: Option<f64>,
     },
-    /// Subtracts the pushed delta directly, regardless of the optimizer and learning rate. This is used for
-    /// running statistics that workers maintain during training.
+    /// Averages the workers' values, regardless of the optimizer, the learning rate and the codecs. This is used
+    /// for running statistics that workers maintain during training. A push holds their change, unless the mode
+    /// [mixes statistics](Mode::mixes_statistics).
     Change,
 }
 
@@ -634,7 +640,8 @@ impl Plan {
     /// Fails if the model cannot be distributed over the shards. This cannot happen for a validated plan.
     pub fn placement(&self) -> Result<Placement, PlanError> {
         let place = if self.has_tables() { Placement::allowing_empty_shards } else { Placement::on_servers };
-        Ok(place(&self.layout()?, self.cluster.shard_servers(), self.cluster.shards_per_server)?)
+        let placement = place(&self.layout()?, self.cluster.shard_servers(), self.cluster.shards_per_server)?;
+        Ok(placement.with_exact_variables(self.model.statistics()))
     }
 
     /// Returns the stopping condition for training.

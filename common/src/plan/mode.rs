@@ -212,6 +212,15 @@ impl Mode {
         }
     }
 
+    /// Whether a push holds the values of running statistics rather than their change, as
+    /// [`mix_statistics`](crate::kernels::statistics::mix_statistics) expects. These modes add up stale pushes.
+    pub fn mixes_statistics(&self) -> bool {
+        match self {
+            Self::Async { .. } | Self::Ssp { .. } | Self::Softsync { .. } | Self::Fedbuff { .. } => true,
+            Self::Sync { .. } | Self::Fedavg(_) | Self::Fedasync { .. } => false,
+        }
+    }
+
     /// Returns the maximum number of gradients in flight per worker, including the one being computed.
     pub fn in_flight(&self) -> u32 {
         match self {

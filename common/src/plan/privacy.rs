@@ -98,7 +98,7 @@ impl Plan {
             ),
             (
                 self.training.share.is_none() && self.model.updates.contains(&UpdateRule::Change),
-                "cannot add noise to integer arrays; hint: omit them, and replace BatchNorm with GroupNorm or LayerNorm",
+                "cannot add noise to integer arrays or running statistics; hint: omit them, and replace BatchNorm with GroupNorm or LayerNorm",
             ),
             (
                 self.is_process_group(),

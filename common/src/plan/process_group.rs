@@ -43,10 +43,10 @@ impl Plan {
         *revision += 1;
         let rule = |variable: &ModelVariable| match variable.is_statistic {
             true => UpdateRule::Change,
-            false => UpdateRule::Optimizer { rate: 1.0, weight_decay: None },
+            false => UpdateRule::Optimizer { rate: 1.0, weight_decay: variable.is_frozen.then_some(0.0) },
         };
-        let has_statistics = variables.iter().any(|variable| variable.is_statistic);
-        let updates = if has_statistics { variables.iter().map(rule).collect() } else { Vec::new() };
+        let has_own_rules = variables.iter().any(|variable| variable.is_statistic || variable.is_frozen);
+        let updates = if has_own_rules { variables.iter().map(rule).collect() } else { Vec::new() };
         let variable =
             |ModelVariable { name, shape, .. }| Variable { name, shape, initial: Initializer::Zeros };
         let variables = variables.into_iter().map(variable).collect();

@@ -13,7 +13,7 @@ use super::replica::{LogEntry, Replicas};
 use super::rows::{RowGradients, RowRequest, TableBlock, TableStatus};
 use super::script::{ControlRequest, ControlResponse, PublicationId, StageInfo, WorkCounts};
 use super::status::{Status, Traffic};
-use crate::codec::Codec;
+use crate::codec::{Codec, Patch};
 use crate::exit::FailureKind;
 use crate::ids::{
     ClientId, Examples, GroupId, Incarnation, Lineage, MembershipVersion, RunId, Sequence, ServerId, ShardId,
@@ -303,6 +303,31 @@ pub struct PayloadSlice {
     pub slice: u32,
     /// The number of elements in the slice.
     pub elements: u64,
+    /// Whether the slice is sent as float32, whatever the codec of its payload.
+    pub is_exact: bool,
+}
+
+impl PayloadSlice {
+    /// Describes a slice that is sent in the codec of its payload.
+    pub const fn new(slice: u32, elements: u64) -> Self {
+        Self { slice, elements, is_exact: false }
+    }
+
+    /// The codec of this slice in a payload of `codec`.
+    pub fn codec(self, codec: Codec) -> Codec {
+        if self.is_exact { Codec::F32 } else { codec }
+    }
+
+    /// The format of this slice in a pull that is sent as `patch`.
+    pub fn patch(self, patch: Patch) -> Patch {
+        if self.is_exact { Patch::EXACT } else { patch }
+    }
+
+    /// The minimum and maximum size in bytes of a payload of `codec` with these slices.
+    pub fn payload_bytes(parts: &[Self], codec: Codec) -> (u64, u64) {
+        let sizes = parts.iter().map(|part| part.codec(codec).payload_bytes([part.elements]));
+        sizes.fold((0, 0), |(min, max), size| (min.saturating_add(size.0), max.saturating_add(size.1)))
+    }
 }
 
 /// The mean gradient of a batch, or a client's pseudo-gradient (the parameters before local training minus

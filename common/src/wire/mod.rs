@@ -228,7 +228,7 @@ mod tests {
             metrics: Vec::new(),
             learning_rate: None,
             codec: Codec::F32,
-            parts: vec![PayloadSlice { slice: 0, elements: 640 }, PayloadSlice { slice: 1, elements: 10 }],
+            parts: vec![PayloadSlice::new(0, 640), PayloadSlice::new(1, 10)],
             payload_bytes: 2600,
             rows: Vec::new(),
         };

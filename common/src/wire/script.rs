@@ -62,6 +62,8 @@ pub struct ModelVariable {
     pub shape: Vec<u64>,
     /// Whether the tensor is a running statistic, which bypasses the servers' optimizer.
     pub is_statistic: bool,
+    /// Whether the tensor is a frozen parameter, which gets no weight decay.
+    pub is_frozen: bool,
 }
 
 /// A one-way notification from a rank of a process group to the coordinator.

@@ -27,7 +27,9 @@ use std::sync::Arc;
 use windlass_common::codec::Patch;
 use windlass_common::ids::{Examples, ShardId, Step, Version};
 use windlass_common::kernels::mix::{mix, mix_in_place};
+use windlass_common::kernels::reduce::ScaledContribution;
 use windlass_common::kernels::robust::sum_of_squares;
+use windlass_common::kernels::statistics::mix_statistics;
 use windlass_common::layout::Layout;
 use windlass_common::optimizer::{
     GradientBlockSize, Optimizer, OptimizerState, Sgd, SliceUpdate, UpdateGradient, UpdatePass,
@@ -123,7 +125,7 @@ impl Snapshot {
         codec: Codec,
     ) -> impl Iterator<Item = (PayloadSlice, WireSlice)> + 'a {
         self.slices_since(cached_version, requested)
-            .map(move |(_, s)| (s.part, s.encoded.wire_slice(&s.parameters, codec)))
+            .map(move |(_, s)| (s.part, s.encoded.wire_slice(&s.parameters, s.part.codec(codec))))
     }
 
     /// Returns a reader's cached version if it can belong to this snapshot's history. A version newer than
@@ -430,6 +432,20 @@ impl ParameterStore {
     /// # Panics
     /// If there is no push, or a push's length differs from the shard's.
     pub fn apply(&mut self, pushes: StepGradient<'_>, learning_rate: f32) {
+        self.apply_stale(pushes, &[], learning_rate);
+    }
+
+    /// Like [`apply`](Self::apply), but running statistics become a mix of their current values and those in
+    /// `statistics`, if there are any. These are the same pushes, with their weights in that mix.
+    ///
+    /// # Panics
+    /// As [`apply`](Self::apply).
+    pub fn apply_stale(
+        &mut self,
+        pushes: StepGradient<'_>,
+        statistics: &[ScaledContribution<'_>],
+        learning_rate: f32,
+    ) {
         let (default_optimizer, thread_pool) = (self.optimizer, self.thread_pool.clone());
         let mut bases = match pushes {
             StepGradient::Compensated(push) => Some(push.base_snapshot.parameters().rev()),
@@ -455,7 +471,11 @@ impl ParameterStore {
                 }
                 _ => UpdateGradient::Lazy { compute: &combine, block_size: GradientBlockSize::Small },
             };
-            if rule == Some(UpdateRule::Change) {
+            if rule == Some(UpdateRule::Change) && !statistics.is_empty() {
+                current.into_iter().for_each(|current| next.copy_from_slice(current));
+                mix_statistics(next, statistics, from);
+                encode_target.into_iter().for_each(|mut encoder| encoder.write_all(next));
+            } else if rule == Some(UpdateRule::Change) {
                 // This rule does not use the slice's optimizer state, which is left unchanged.
                 let mut state = OptimizerState::default();
                 let update = SliceUpdate { current, next, gradient, state: &mut state, learning_rate };
@@ -482,7 +502,11 @@ impl ParameterStore {
     pub fn write_compensated(&self, push: CompensatedPush<'_>, output: &mut [f32]) {
         for (slice, pulled) in self.slices.iter().zip(push.base_snapshot.parameters()) {
             let (from, len) = (slice.offset, slice.current.len());
-            push.write(from..from + len, &slice.current, pulled, &mut output[from..from + len]);
+            let output = &mut output[from..from + len];
+            match slice.rule {
+                Some(UpdateRule::Change) => output.copy_from_slice(&push.gradient[from..from + len]),
+                _ => push.write(from..from + len, &slice.current, pulled, output),
+            }
         }
     }
 

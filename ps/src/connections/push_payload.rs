@@ -142,9 +142,14 @@ impl SentPart {
     ) -> Result<PooledBytes, FrameError> {
         let bytes = usize::try_from(push.payload_bytes).expect("an encoded shard is in memory");
         let mut encoded = PooledBytes::new(pool, bytes);
-        let (sent, omitted) = encoded.bytes_mut().split_at_mut(self.bytes as usize);
+        let (sent, mut omitted) = encoded.bytes_mut().split_at_mut(self.bytes as usize);
         receiver.payload(sent).await?;
-        push.codec.write_zeros(push.parts[self.slices..].iter().map(|part| part.elements), omitted);
+        for part in &push.parts[self.slices..] {
+            let codec = part.codec(push.codec);
+            let (zeros, rest) = omitted.split_at_mut(codec.zeros_bytes(part.elements) as usize);
+            codec.write_zeros([part.elements], zeros);
+            omitted = rest;
+        }
         Ok(encoded)
     }
 }
@@ -169,8 +174,8 @@ impl PushReader {
         let listed = BTreeSet::from_iter(push.parts.iter().map(|part| part.slice));
         for part in self.shape.parts.iter().filter(|part| !listed.contains(&part.slice)) {
             push.parts.push(*part);
-            push.payload_bytes =
-                push.payload_bytes.saturating_add(self.shape.codecs.push.zeros_bytes(part.elements));
+            let zeros_bytes = part.codec(self.shape.codecs.push).zeros_bytes(part.elements);
+            push.payload_bytes = push.payload_bytes.saturating_add(zeros_bytes);
         }
     }
 
@@ -225,7 +230,8 @@ impl PushReader {
             return Ok(Ok(floats.into()));
         }
         let encoded = sent.read_encoded(receiver, pool, push).await?;
-        let decoded = push.codec.decode_places(ranges(), encoded.as_ref(), &mut floats);
+        let codecs = push.parts.iter().map(|part| part.codec(push.codec));
+        let decoded = Codec::decode_mixed(codecs.zip(ranges()), encoded.as_ref(), &mut floats);
         let encoded = self.retains_payload.then(|| Bytes::from_owner(encoded));
         Ok(decoded.map(|()| Gradient::Floats { floats: Arc::new(floats), encoded }))
     }
@@ -251,7 +257,7 @@ mod tests {
     /// Returns a reader for a shard with three slices, one per variable.
     fn push_reader(codec: Codec, retains_payload: bool, decodes_lazily: bool) -> PushReader {
         let parts = LENGTHS.iter().enumerate();
-        let parts = parts.map(|(i, &len)| PayloadSlice { slice: i as u32, elements: len as u64 }).collect();
+        let parts = parts.map(|(i, &len)| PayloadSlice::new(i as u32, len as u64)).collect();
         let codecs = Codecs { push: codec, pull: Codec::F32 };
         PushReader {
             shape: Arc::new(ShardShape { shard: ShardId(0), parts, codecs }),
@@ -272,7 +278,7 @@ mod tests {
             chosen.append(codec, (0, &values), None, &mut payload);
             codec.decode_payload([values.len()], &payload[start..], into).unwrap();
         }
-        let part = |&slice: &u32| PayloadSlice { slice, elements: LENGTHS[slice as usize] as u64 };
+        let part = |&slice: &u32| PayloadSlice::new(slice, LENGTHS[slice as usize] as u64);
         let push = Push {
             sequence: Sequence(0),
             step: Step(0),

@@ -93,7 +93,7 @@ pub(crate) fn encode(
                         cached_base
                             .into_iter()
                             .flat_map(|cached_base| {
-                                values.unchanged_ranges(cached_base, codec, GAP_BYTES_MIN)
+                                values.unchanged_ranges(cached_base, part.codec(codec), GAP_BYTES_MIN)
                             })
                             .collect(),
                     );

@@ -10,7 +10,7 @@ from numpy.typing import ArrayLike
 from .._errors import refused
 from .._runtime._client_state import LatestStates, StatesByRound, serialize
 from .._runtime._launcher import Launcher, launcher
-from .._state import _tree
+from .._state import _statistics, _tree
 from .._state._layout import Arrays, Flat
 from ._fit import ClientFunction, Fit
 from ._loop import ClientLoop, Update, check_finite
@@ -52,8 +52,9 @@ def train_clients(
             and the results are weighted by training examples, unless it returns `(metrics, examples)`.
 
     Returns:
-        The final parameters, with the shapes and dtypes of `parameters`. Integer arrays are averaged and
-        rounded, and never pass through a server optimizer.
+        The final parameters, with the shapes and dtypes of `parameters`. Integer arrays are rounded. They and
+        BatchNorm's running statistics, in the order of a `state_dict` or of Keras's `get_weights`, are
+        averaged without a server optimizer or a codec.
 
     Raises:
         Refused: If `clients` or `rounds` is less than 1, the mode is not federated, a client has no
@@ -89,7 +90,6 @@ def train_clients(
         )
     else:
         _simulate(link, function, values, clients, rounds, fraction=fraction, evaluates=evaluate is not None)
-    function.check_variances(values)
     return function.layout.unpack(values)
 
 
@@ -109,11 +109,7 @@ def _train_alone(function: ClientFunction, values: Flat, clients: int, rounds: i
 def _simulate(
     link: Launcher, function: ClientFunction, values: Flat, clients: int, rounds: int, **options: Any
 ) -> None:
-    if function.integers:
-        options["updates"] = [
-            {"by": "change"} if name in function.integers else {"by": "optimizer", "rate": 1.0}
-            for name, _ in function.variables
-        ]
+    options["updates"] = _statistics.update_rules(len(function.variables), function.statistics)
     run = link.join(function.variables, values, clients=clients, rounds=rounds, **options)
     states = (StatesByRound if link.mode == "fedavg" else LatestStates)(link.directory)
     counts = {"clients": clients} | ({"cohort": cohort} if (cohort := run.cohort()) else {})

@@ -10,7 +10,8 @@ from numpy.typing import ArrayLike
 
 from .._errors import refused, warn
 from .._runtime._client_state import State, serialize
-from .._state._layout import Arrays, Flat, FlatLayout
+from .._state import _statistics
+from .._state._layout import Arrays, Flat, FlatLayout, flatten
 from .._windlass import Client, Refused
 from ._loop import ClientCalls, Update, check_finite, log_for_client
 
@@ -27,38 +28,14 @@ class ClientFunction:
         self._fit, self.calls, self.layout = fit, ClientCalls(fit), FlatLayout(parameters)
         names = [f"parameter{index}" for index in range(len(parameters))]
         self.variables = list(zip(names, self.layout.shapes, strict=True))
-        self.integers = {
-            n for n, a in zip(names, parameters, strict=True) if np.asarray(a).dtype.kind in "iub"
-        }
-        # PyTorch lists a BatchNorm layer's mean, its variance, and then its count of batches.
-        shapes = self.layout.shapes
-        self._likely_variances = [
-            index
-            for index in range(1, len(names) - 1)
-            if names[index + 1] in self.integers
-            and shapes[index + 1] == ()
-            and shapes[index] == shapes[index - 1]
-            and (np.asarray(parameters[index]) > 0).all()
-        ]
-
-    def check_variances(self, values: Flat) -> None:
-        """Warns about a running variance that has overshot, because the arrays do not say what they are."""
-        if found := [i for i in self._likely_variances if (values[self.layout.slices[i]] < 0).any()]:
-            self._likely_variances = []
-            warn(
-                "negative-variance",
-                f"parameter{found[0]} looks like a BatchNorm variance, and is negative in the global model, "
-                "so evaluating that gives NaN",
-                hint="momentum overshoots running statistics; let an `--aggregate` rule return their plain "
-                "mean, or use windlass.torch.join(), which knows the buffers",
-            )
+        # The indices of the arrays that the servers average, whatever their optimizer.
+        self.statistics = _statistics.find(parameters)
 
     def train(
         self, values: Flat, counts: dict[str, int], state: State, run: Client | None
     ) -> tuple[Update, bytes]:
         """Returns a client's update and its next state, unless it raises `Diverged`."""
         client, round_ = counts["client"], counts["round"]
-        self.check_variances(values)
         config: dict[str, Any] = {**counts, "state": state}
         with self.calls.client(client, round_):
             trained, examples, metrics = self._fit(self.layout.unpack(values), config)
@@ -71,6 +48,9 @@ class ClientFunction:
             _log_metrics(run, metrics)
         delta = self.layout.subtract(values, trained)
         check_finite(delta, f"the update of client {client} in round {round_}")
+        for index in [] if run is None else run.mixed_variables():
+            place = self.layout.slices[index]
+            delta[place] = _statistics.as_pushed(flatten(np.asarray(trained[index])), values[place])
         update = Update(delta, examples, float(metrics.get("loss", math.nan)), _work(metrics))
         return update, serialize(config.get("state", state), client)
 

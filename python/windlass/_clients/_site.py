@@ -32,9 +32,9 @@ def train_at_site(
             "the study uses `--local-epochs` or `--sync-every`, which cannot apply to train_clients()",
             hint="ask the organizer for a run without that flag, and set the epochs in the function",
         )
-    if link.has_client_privacy and function.integers:
+    if link.has_client_privacy and function.statistics:
         raise refused(
-            "`--dp-clip` cannot add noise to integer arrays",
+            "`--dp-clip` cannot add noise to integer arrays or running statistics",
             hint="omit them, and replace BatchNorm with GroupNorm or LayerNorm",
         )
     model = _GlobalModel(function, values)
@@ -83,8 +83,8 @@ class _GlobalModel(Replica):
 
     def _all_kinds(self) -> dict[str, Kind]:
         return {
-            name: Kind.STATISTIC if name in self._function.integers else Kind.PARAMETER
-            for name in self._arrays
+            name: Kind.STATISTIC if index in self._function.statistics else Kind.PARAMETER
+            for index, name in enumerate(self._arrays)
         }
 
     def read(self, names: Collection[str]) -> Named:

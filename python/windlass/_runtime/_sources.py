@@ -26,9 +26,15 @@ def record_user_modules() -> None:
         file.write("".join(f"{source}\n" for source in user_modules()).encode())
 
 
+def is_user_file(path: str) -> bool:
+    """Whether a source file is outside the standard library and the installed packages."""
+    libraries = (sysconfig.get_path("stdlib") + os.sep, os.path.dirname(os.path.dirname(__file__)) + os.sep)
+    is_installed = not {"site-packages", "dist-packages"}.isdisjoint(path.split(os.sep))
+    return not (is_installed or path.startswith((*libraries, "<frozen ")))
+
+
 def user_modules() -> dict[str, str]:
     """Returns the name of each loaded module by path, except the standard library and installed packages."""
-    libraries = (sysconfig.get_path("stdlib") + os.sep, os.path.dirname(os.path.dirname(__file__)) + os.sep)
     names: dict[str, str] = {}
     for name, module in list(sys.modules.items()):
         # This bypasses __getattr__ and __getattribute__, which lazy modules use to import their contents.

@@ -10,6 +10,7 @@ from numpy.typing import NDArray
 from .._errors import refused
 from .._state._layout import Flat, flatten
 from .._state._replica import Loss
+from .._state._statistics import as_pushed
 from .._windlass import RunEnded, WindlassError
 from .choice import USE_IN_FLIGHT, use_updates
 from .pushing import Pushing
@@ -48,13 +49,16 @@ class Gradients(Pushing):
                 hint=use_updates(),
             )
 
-    def statistics_deltas(self) -> dict[str, Flat]:
-        """Returns how far each running statistic has fallen since the last pull."""
+    def pushed_statistics(self) -> dict[str, Flat]:
+        """Returns what a push holds for each running statistic."""
         self._constants.release_edited()
         places, statistics = self.variables.places, self.variables.statistics
         moving = self.replica.read([name for name in statistics if name in self._constants.moving])
         zeros = {name: self._constants.update[places[name]] for name in self._constants.checksums}
-        return zeros | {name: self.base[places[name]] - flatten(array) for name, array in moving.items()}
+        pairs = {name: (flatten(array), self.base[places[name]]) for name, array in moving.items()}
+        if self._mixed:
+            return zeros | {name: as_pushed(values, base) for name, (values, base) in pairs.items()}
+        return zeros | {name: base - values for name, (values, base) in pairs.items()}
 
     def push_from(self, variable: int, gradient: Flat, examples: int, lr: float, loss: Loss | None) -> None:
         """Sends a flat gradient early, from `variable` onward. `push` with the same buffer completes it."""
@@ -87,7 +91,7 @@ class Gradients(Pushing):
         """Takes a step with a flat gradient for each parameter, or with one array for all variables."""
         if not self.is_over:
             if isinstance(gradients, Mapping):
-                named = {**gradients, **self.statistics_deltas()}
+                named = {**gradients, **self.pushed_statistics()}
                 self._pending = [named[name] for name in self.variables.names], lr
             else:
                 self._pending = [gradients], lr

@@ -27,8 +27,6 @@ from .store import CoordinatorStore
 _WEIGHT_MAX, _EXAMPLES_PER_PUSH_MAX = 1 << 24, (1 << 32) - 1
 # For a tensor up to this size, a copy is cheaper than a checksum.
 _SMALL_BYTES = 4096
-# How PyTorch, Keras and Flax name a running variance.
-_VARIANCES = ("running_var", "moving_variance", "['var']")
 
 
 class Pushing(Strategy):
@@ -41,6 +39,8 @@ class Pushing(Strategy):
         # The result of the last pull, and the replica's parameters that the next push is relative to.
         self.values = self.base = connection.values
         self._point, self._store = connection.restart_point, CoordinatorStore(connection)
+        # The running statistics for which a push holds the values, rather than their change.
+        self._mixed = [self.variables.names[index] for index in self.client.mixed_variables()]
         # The parameters that have not been trained so far.
         self._frozen = {name for name, kind in replica.kinds().items() if kind is Kind.FROZEN}
         self._constants = Constants(self.variables, replica, {}, self.launcher.directory)
@@ -115,11 +115,7 @@ class Pushing(Strategy):
         self._declare_constants(self.replica.read(candidates))
         self._load_exact(with_values=needs_values, with_state=True)
         if differing := self._constants.moving.keys() & candidates:
-            written = {
-                n: a
-                for n, a in self._constants.views(self.values).items()
-                if n in differing and self._may_settle(n)
-            }
+            written = {n: a for n, a in self._constants.views(self.values).items() if n in differing}
             self._declare_constants(self.replica.as_stored(written))
         if exact := self.replica.names_of(Kind.EXACT):
             outline = self.replica.outline()
@@ -150,10 +146,6 @@ class Pushing(Strategy):
         self.values = self.base = self._constants.buffer(moving=self.values)
         self.connection.values, self.connection.has_constants = self.values, True
 
-    def _may_settle(self, name: str) -> bool:
-        """A restarted worker must get its running statistics as the others do, which may be rounded."""
-        return name in self._frozen or not self.launcher.is_compressed or name in self._protected_names()
-
     def _settle(self) -> None:
         """Makes variables constants again after a change, such as loading a pretrained base.
 
@@ -164,9 +156,7 @@ class Pushing(Strategy):
         self._unsettled_pulls += 1
         if self._unsettled_pulls.bit_count() == 1:
             pulled, protected = self._constants.views(self.values), self._protected_names()
-            own = self.replica.read(
-                [name for name in self._candidates() if name in pulled and self._may_settle(name)]
-            )
+            own = self.replica.read([name for name in self._candidates() if name in pulled])
             if settled := {n: a for n, a in own.items() if n in protected or np.array_equal(a, pulled[n])}:
                 self._declare_constants(settled)
 
@@ -374,12 +364,7 @@ class Pushing(Strategy):
         return ()
 
     def _load(self, flat: Flat) -> None:
-        pulled = self._constants.views(flat, without=self._protected_names())
-        for name in pulled.keys() & self.variables.statistics:
-            # The sum of several workers' stale changes can overshoot.
-            if name.endswith(_VARIANCES) and (pulled[name] < 0).any():
-                pulled[name] = np.where(pulled[name] < 0, self.replica.read([name])[name], pulled[name])
-        self.replica.write(pulled)
+        self.replica.write(self._constants.views(flat, without=self._protected_names()))
 
     def _check_frozen(self, hint: str) -> None:
         """Notices tensors that the script has unfrozen."""
@@ -555,17 +540,6 @@ class Pushing(Strategy):
     def _push_remainder(self) -> None:
         """Pushes the steps that the servers do not have yet."""
 
-    def _check_variances(self) -> None:
-        variances = self.replica.read(
-            [name for name in self.variables.statistics if name.endswith(_VARIANCES)]
-        )
-        if name := next((name for name, array in variances.items() if (array < 0).any()), None):
-            warn(
-                "negative-variance",
-                f"{name} is negative in the final model, so evaluating that gives NaN",
-                hint="running statistics overshoot if workers see them late; use less compression",
-            )
-
     def _is_first_survivor(self, key: str) -> bool:
         """Whether this worker is the first of those that train on without rank 0."""
         rank = self.launcher.rank
@@ -593,7 +567,6 @@ class Pushing(Strategy):
         self.replica.tables.discard_loaded()
         self._load_exact(with_values=True, with_state=False)
         self.check_finite()
-        self._check_variances()
         _random.reseed(self.launcher.seed, training)
         self._record_result()
         if self.launcher.model_copy is not None and self.client.is_federation():

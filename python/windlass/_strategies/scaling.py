@@ -19,7 +19,7 @@ class SiteScaling:
     """
 
     def __init__(self, replica: Replica, statistics: list[str], launcher: Launcher) -> None:
-        self._replica, self._launcher, self._is_compressed = replica, launcher, launcher.is_compressed
+        self._replica, self._launcher = replica, launcher
         arrays = replica.read([name for name in statistics if not any(part in name for part in _RUNNING)])
         # Zeros and ones are what a buffer holds until it is computed.
         self._own = {name: a.copy() for name, a in arrays.items() if a.any() and not (a == 1).all()}
@@ -42,7 +42,7 @@ class SiteScaling:
             self._keep_own(
                 {name: own for name, own in self._own.items() if not np.array_equal(own, pulled[name])}
             )
-        elif step == 1 and not self._is_compressed:
+        elif step == 1:
             self._replica.write(self._variances_around(pulled))
 
     def _discard(self, pulled: Named) -> None:
@@ -66,17 +66,11 @@ class SiteScaling:
                 )
 
     def _keep_own(self, differing: Named) -> None:
-        if not differing:
-            return
-        problem = f"this site has other values for {next(iter(differing))} than the study's initial model"
-        if self._is_compressed:
-            warn(
-                "borrowed-statistics",
-                f"{problem}, and uses those of the organizer's sample, because a codec would round them",
-                hint="run `windlass describe` with realistic statistics, or do not compress",
+        if differing:
+            note(
+                f"this site has other values for {next(iter(differing))} than the study's initial model, so "
+                "the first round averages those of the sites"
             )
-        else:
-            note(f"{problem}, so the first round averages those of the sites")
             self._replica.write(differing)
 
     def _variances_around(self, pulled: Named) -> Named:

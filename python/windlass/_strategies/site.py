@@ -139,8 +139,6 @@ class Site(Updates):
         places, applied = self.variables.places, self.client.applied_rounds()
         changed = [name for name in self.variables.statistics if delta[places[name]].any()]
         self._constants.release(changed)
-        if self._protected:
-            self._protected = {name: found for name, found in self._protected.items() if name not in changed}
         self._pushed_work, self._is_update_lost = work, not is_finite(delta)
         with self._unless_complete():
             self._check_not_complete()

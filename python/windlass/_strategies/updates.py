@@ -13,8 +13,9 @@ from .._state import _model_file
 from .._state._layout import Flat
 from .._state._local_tensors import SITE_DIRECTORY, LocalTensors
 from .._state._measures import is_finite
-from .._state._progress import Place
+from .._state._progress import Place, Position
 from .._state._replica import Loss, Named, Replica
+from .._state._statistics import as_pushed
 from .pushing import Pushing
 from .round_edits import RoundEdits
 from .spikes import SpikeCheck
@@ -89,8 +90,8 @@ class Updates(Pushing):
     def _names_to_protect(self) -> list[str]:
         """Returns the variables that must stay out of the exchange until this worker changes them."""
         if self.launcher.is_compressed:
-            # A lossy codec must not round constants, such as the frequencies of a rotary embedding.
-            return [*self.variables.statistics, *self._stored_frozen()]
+            # A lossy codec must not round frozen parameters.
+            return list(self._stored_frozen())
         # The update of a mask with infinite elements would be NaN.
         return self.replica.non_finite(self._stored_frozen())
 
@@ -301,9 +302,14 @@ class Updates(Pushing):
         self.base = self.values
         self._notice_pulled_constants()
         if self.launcher.mode in ("async", "ssp"):
+            # Adding the local change to the reply could make a variance negative.
+            places = self._constants.moving
+            means = {n: (local[places[n]] + self.values[places[n]]) / 2 for n in self._mixed if n in places}
             for span in self._constants.spans:
                 local[span] -= self._sent[span]
                 local[span] += self.values[span]
+            for name, mean in means.items():
+                local[places[name]] = mean
         else:
             note("with `--in-flight 2`, a worker averages each reply with the steps that it took meanwhile")
             for span in self._constants.spans:
@@ -315,27 +321,33 @@ class Updates(Pushing):
 
     def _compute_delta(self, local: Flat) -> None:
         places, launcher = self._constants.moving, self.launcher
+        # `local` may be the buffer of the result.
+        mixed = {n: as_pushed(local[places[n]], self.base[places[n]]) for n in self._mixed if n in places}
         for span in self._constants.spans:
             np.subtract(self.base[span], local[span], out=self._delta[span])
+        for name, values in mixed.items():
+            self._delta[places[name]] = values
         protected = places.keys() & self._protected_names()
         for name in protected:
             self._delta[places[name]] = 0
         if launcher.mode in ("sync", "fedavg", "fedasync"):
             return
-        # A refreshed target network, and statistics after many local steps, have made the whole way to the
-        # same values on each worker. Adding up these stale changes would overshoot, so they are measured from
-        # the servers' current values.
-        replaced = [name for name in self._frozen & places.keys() if self._delta[places[name]].any()]
-        replaced += self.variables.statistics if self._takes_local_steps else []
-        if replaced := [name for name in replaced if name in places and name not in protected]:
+        # A refreshed target network has made the whole way to the same values on each worker. Adding up these
+        # stale changes would overshoot, so they are measured from the servers' current values.
+        if replaced := [name for name in self._frozen & places.keys() if self._delta[places[name]].any()]:
             current = self._constants.buffer()
             self.client.fetch_changes(current, False)
             for place in (places[name] for name in replaced):
                 self._delta[place] += current[place] - self.base[place]
 
     def finish(self) -> None:
-        self._edits.on_finish()
-        self._notice_replaced_weights()
+        # Weights that a script loads only once, after its last batches, are its result.
+        is_result = self.has_loaded_weights and not (self._loads_in_rounds or self.launcher.is_private)
+        if not self._follows_batches:
+            self._edits.on_finish()
+            self._notice_replaced_weights()
+        elif not (is_result or self.is_over or self.is_finished):
+            self.end_epoch()
         super().finish()
 
     def _finish(self) -> None:

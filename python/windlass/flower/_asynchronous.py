@@ -10,6 +10,7 @@ from flwr.serverapp.strategy import FedAvg, Result
 from .._clients._loop import ClientLoop, Update
 from .._errors import refused, warn
 from .._runtime._launcher import Launcher
+from .._state import _statistics
 from .._state._layout import Flat
 from . import _records, _strategy
 from ._app import App, StartCall
@@ -41,7 +42,15 @@ def run(app: App, connection: Launcher) -> None:
                 return reported_metrics(None, strategy.aggregate_evaluate(number, replies))
 
             connection.serve_evaluations(model.variables, values, evaluate)
-        connection.join(model.variables, values, clients=app.clients, rounds=call.num_rounds, evaluates=True)
+        statistics = _statistics.find(call.initial_arrays.to_numpy_ndarrays())
+        connection.join(
+            model.variables,
+            values,
+            clients=app.clients,
+            rounds=call.num_rounds,
+            evaluates=True,
+            updates=_statistics.update_rules(len(model.variables), statistics),
+        )
         training = _Training(app, connection, call, model, values)
         training.run_without_rounds(training.train, app.clients, call.num_rounds)
         if connection.rank != 0:
@@ -87,7 +96,8 @@ class _Training(ClientLoop):
         reply = self._grid.deliver(
             _records.decode_instruction(instruction, client, self._model.unpack(self._values))
         )
-        return self._model.update_of(reply, self._values, self._strategy.weighted_by_key, self._round)
+        weight_key, mixed = self._strategy.weighted_by_key, self._run.mixed_variables()
+        return self._model.update_of(reply, self._values, weight_key, self._round, mixed)
 
     def _configure(self, round_: int) -> None:
         if self.first_step:

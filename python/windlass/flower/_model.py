@@ -2,6 +2,7 @@
 
 import contextlib
 import math
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -11,6 +12,7 @@ from numpy.typing import NDArray
 from .._clients._loop import Diverged, Update
 from .._errors import refused
 from .._state._layout import Flat, FlatLayout
+from .._state._statistics import as_pushed
 from .._windlass import Refused
 from ._records import client_of
 
@@ -78,8 +80,13 @@ class Model:
             if not np.isfinite(view).all():
                 raise Diverged(f"the array `{name}` of {owner}")
 
-    def update_of(self, reply: Message, values: Flat, weight_key: str, round_: int) -> Update | None:
-        """Returns the push for a reply to a train message, or None if the client failed or has no weight."""
+    def update_of(
+        self, reply: Message, values: Flat, weight_key: str, round_: int, mixed: Sequence[int] = ()
+    ) -> Update | None:
+        """Returns the push for a reply to a train message, or None if the client failed or has no weight.
+
+        `mixed` is the result of `Client.mixed_variables`.
+        """
         if reply.has_error():
             return None
         owner = f"client {client_of(reply.metadata.src_node_id)} in round {round_}"
@@ -99,7 +106,11 @@ class Model:
         delta = self.pack(arrays[0], owner)
         if weight == 0:
             return None
+        places = [self._layout.slices[index] for index in mixed]
+        statistics = [as_pushed(delta[place], values[place]) for place in places]
         np.subtract(values, delta, out=delta)
+        for place, pushed in zip(places, statistics, strict=True):
+            delta[place] = pushed
         loss = metrics[0].get("loss", metrics[0].get("train_loss"))
         return Update(delta, int(weight), loss if isinstance(loss, (int, float)) else math.nan)
 

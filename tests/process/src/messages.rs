@@ -121,6 +121,7 @@ fn questions() -> Vec<ControlRequest> {
             name: "w".into(),
             shape: vec![2, 3],
             is_statistic: false,
+            is_frozen: false,
         }]),
         ControlRequest::Validated { round: Some(0), examples: 10, metrics: metrics(), coverage: None },
         ControlRequest::Reached(windlass_common::records::Milestone::Ready { model: None }),
@@ -203,7 +204,7 @@ fn to_shard() -> Vec<Body> {
         metrics: Vec::new(),
         learning_rate: None,
         codec: Codec::F32,
-        parts: vec![PayloadSlice { slice: 0, elements: 4 }, PayloadSlice { slice: 1, elements: 2 }],
+        parts: vec![PayloadSlice::new(0, 4), PayloadSlice::new(1, 2)],
         payload_bytes: 24,
         rows: Vec::new(),
     };
@@ -269,7 +270,7 @@ fn from_shard() -> Vec<Body> {
         held_us: 1,
         clients: vec![CLIENT],
         codec: Codec::F32,
-        parts: vec![PayloadSlice { slice: 0, elements: 6 }],
+        parts: vec![PayloadSlice::new(0, 6)],
         payload_bytes: 24,
     };
     let result = ChunkResult {

@@ -600,7 +600,7 @@ impl Driver {
         for (number, slice) in (0_u32..).zip(self.placement.slices()).filter(|(_, s)| s.shard == shard) {
             let start = self.layout.range(slice.variable).start + slice.start as usize;
             floats.extend_from_slice(&self.decoded_gradient[start..start + slice.len as usize]);
-            parts.push(PayloadSlice { slice: number, elements: slice.len });
+            parts.push(PayloadSlice::new(number, slice.len));
         }
         (parts, floats)
     }

@@ -240,13 +240,9 @@ impl ShardHarness {
         if command.has_word("slices-reversed") {
             parts.reverse();
         }
-        let PayloadSlice { slice, elements } =
-            parts.first().copied().unwrap_or(PayloadSlice { slice: 0, elements: 0 });
+        let PayloadSlice { slice, elements, .. } = parts.first().copied().unwrap_or(PayloadSlice::new(0, 0));
         if let Some(first) = parts.first_mut() {
-            *first = PayloadSlice {
-                slice: command.get_or("slice", slice)?,
-                elements: command.get_or("values", elements)?,
-            };
+            *first = PayloadSlice::new(command.get_or("slice", slice)?, command.get_or("values", elements)?);
         }
         if let Some(count) = command.get("floats")? {
             floats.resize(count, 0.0);

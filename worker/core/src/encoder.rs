@@ -20,7 +20,7 @@ fn slice_byte_ranges(codec: Codec, slices: &[SliceRange]) -> Vec<Range<usize>> {
     let mut end = 0;
     let bytes = |slice: &SliceRange| {
         let begin = end;
-        end += codec.fixed_bytes(slice.part.elements).map_or(0, |bytes| bytes as usize);
+        end += slice.part.codec(codec).fixed_bytes(slice.part.elements).map_or(0, |bytes| bytes as usize);
         begin..end
     };
     slices.iter().map(bytes).collect()
@@ -34,12 +34,12 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use windlass_common::codec::factors::FactoredGradient;
-use windlass_common::codec::{Codec, CodecScratch, PreparedCodec, TopKSelection};
+use windlass_common::codec::{Codec, CodecScratch, PreparedCodec};
 use windlass_common::ids::{ClientId, Step};
 use windlass_common::kernels::floats::{AlignedFloats, add, copy_sparse, is_zeroed};
 use windlass_common::layout::Layout;
 use windlass_common::placement::Placement;
-use windlass_common::plan::{Plan, UpdateRule};
+use windlass_common::plan::Plan;
 use windlass_common::recycler::Recycler;
 use windlass_common::rng::RngPurpose;
 use windlass_common::slice_map::{SliceMap, SliceRange};
@@ -61,8 +61,7 @@ pub struct Encoder {
     seed: u64,
     /// Where each variable lies in the flat buffer.
     variables: Vec<Range<usize>>,
-    /// Which variables are running statistics; empty if none is. Each push corrects those toward the latest batches, so
-    /// corrections that are delayed in a residual would add up and overshoot.
+    /// Which variables are running statistics; empty if none is. They are sent exactly, and have no residual.
     is_statistic: Vec<bool>,
     /// Which variables the latest push omits; empty if it has all.
     is_omitted: Vec<bool>,
@@ -164,7 +163,7 @@ impl Encoder {
 
     /// Creates the push encoder that a run's plan specifies.
     pub fn from_plan(plan: &Plan, layout: &Layout, placement: &Placement) -> Self {
-        let is_statistic = plan.model.updates.iter().map(|rule| *rule == UpdateRule::Change).collect();
+        let is_statistic = plan.model.statistics();
         let encoder = Self { is_statistic, ..Self::new(plan.codecs.push, plan.seed, layout, placement) };
         if AckPolicy::from_plan(plan) == AckPolicy::HeldInRound { encoder.with_rounds() } else { encoder }
     }
@@ -269,7 +268,8 @@ impl Encoder {
                 .expect("the payload buffer is not shared");
             let (place, at) = ((piece.start, piece.flat.len()), overlap.start - piece.flat.start);
             let values = &values[overlap.start - from..overlap.end - from];
-            let residual = self.codec.is_biased().then(|| &mut self.pending_residual[overlap]);
+            let residual =
+                piece.part.codec(self.codec).is_biased().then(|| &mut self.pending_residual[overlap]);
             let bytes = &mut payload[self.byte_ranges[piece.shard][piece.index].clone()];
             self.prepared_codecs[piece.variable.index()].encode_part(place, at, values, residual, bytes);
         }
@@ -327,11 +327,11 @@ impl Encoder {
     /// # Panics
     /// If the length of `values` differs from that of the slice.
     pub fn encode_slice(&mut self, shard: usize, index: usize, values: &mut [f32]) -> Payload {
-        let SliceRange { variable, start, flat, .. } = &self.slice_map.shard_slices(shard)[index];
+        let SliceRange { part, variable, start, flat, .. } = &self.slice_map.shard_slices(shard)[index];
         assert_eq!(values.len(), flat.len(), "the element count must match the slice");
         self.add_residual(flat.start, values);
         let mut out = vec![0; self.byte_ranges[shard][index].len()];
-        let residual = self.codec.is_biased().then(|| &mut self.pending_residual[flat.clone()]);
+        let residual = part.codec(self.codec).is_biased().then(|| &mut self.pending_residual[flat.clone()]);
         self.prepared_codecs[variable.index()].encode_part(
             (*start, flat.len()),
             0,
@@ -368,8 +368,12 @@ impl Encoder {
 
     /// Adds the current client's residual to `values`, which start at index `from` of the flat gradient.
     fn add_residual(&self, from: usize, values: &mut [f32]) {
-        if let Some(residual) = self.pending_push.and_then(|(client, _)| self.residuals.get(&client)) {
-            add(values, &residual.values[from..from + values.len()]);
+        let Some(residual) = self.pending_push.and_then(|(client, _)| self.residuals.get(&client)) else {
+            return;
+        };
+        let overlaps = self.slice_map.overlapping(from..from + values.len());
+        for (_, overlap) in overlaps.filter(|(slice, _)| !slice.part.is_exact) {
+            add(&mut values[overlap.start - from..overlap.end - from], &residual.values[overlap]);
         }
     }
 
@@ -380,15 +384,10 @@ impl Encoder {
         for (variable, range) in (0_u32..).zip(&self.variables) {
             let purpose = RngPurpose::PushRounding { source: client.0, variable, step: step.0 };
             let values = gradient.map_or(&[][..], |gradient| &gradient[range.clone()]);
-            self.prepared_codecs.push(match self.codec {
-                _ if self.omits(variable as usize) => PreparedCodec::F32,
-                Codec::TopK { share: fraction }
-                    if self.is_statistic.get(variable as usize) == Some(&true) =>
-                {
-                    PreparedCodec::TopK { selection: TopKSelection::ALL, fraction }
-                }
-                codec => codec.prepare(values, self.seed, purpose, &mut self.scratch),
-            });
+            let is_exact =
+                self.omits(variable as usize) || self.is_statistic.get(variable as usize) == Some(&true);
+            let codec = if is_exact { Codec::F32 } else { self.codec };
+            self.prepared_codecs.push(codec.prepare(values, self.seed, purpose, &mut self.scratch));
         }
     }
 
@@ -407,13 +406,13 @@ impl Encoder {
         let mut buffer = self.take_buffer(shard);
         let bytes = Arc::get_mut(&mut buffer).expect("the buffer has no readers");
         bytes.clear();
-        for SliceRange { variable, start, flat, .. } in self.slice_map.shard_slices(shard) {
+        for SliceRange { part, variable, start, flat, .. } in self.slice_map.shard_slices(shard) {
             if self.omits(variable.index()) {
                 continue;
             }
             let residual = self.codec.is_biased().then(|| &mut self.pending_residual[flat.clone()]);
             let slice = (*start, &gradient[flat.clone()]);
-            self.prepared_codecs[variable.index()].append(self.codec, slice, residual, bytes);
+            self.prepared_codecs[variable.index()].append(part.codec(self.codec), slice, residual, bytes);
         }
         self.recycle(shard, &buffer);
         buffer
@@ -460,16 +459,16 @@ impl Encoder {
     fn return_to_residual(&mut self, shard: usize, slices: Range<usize>, payload: &[u8]) {
         let slices = self.slice_map.shard_slices(shard)[slices].iter();
         let slices = Vec::from_iter(slices.filter(|slice| !self.omits(slice.variable.index())));
-        let lengths = || slices.iter().map(|piece| piece.flat.len());
-        let mut values = vec![0.0; lengths().sum()];
-        self.codec
-            .decode_payload(lengths(), payload, &mut values)
+        let mut end = 0;
+        let places = Vec::from_iter(slices.iter().map(|slice| {
+            end += slice.flat.len();
+            (slice.part.codec(self.codec), end - slice.flat.len()..end)
+        }));
+        let mut values = vec![0.0; end];
+        Codec::decode_mixed(places.iter().cloned(), payload, &mut values)
             .expect("a payload from this encoder can be decoded");
-        let mut rest = values.as_slice();
-        for SliceRange { flat, .. } in slices {
-            let (head, tail) = rest.split_at(flat.len());
-            add(&mut self.pending_residual[flat.clone()], head);
-            rest = tail;
+        for (slice, (_, place)) in slices.iter().zip(places).filter(|(slice, _)| !slice.part.is_exact) {
+            add(&mut self.pending_residual[slice.flat.clone()], &values[place]);
         }
     }
 

@@ -24,7 +24,6 @@ impl PullEncoding {
         requested: usize,
         cached_version: Option<Version>,
     ) -> Result<Self, String> {
-        let slices = values.parts.iter().map(|part| part.elements);
         let mut encoding = Self::Full(values.codec);
         if let Some(patch) = Patch::for_codec(values.codec) {
             let version_lag =
@@ -35,24 +34,32 @@ impl PullEncoding {
             if found != requested && (found > 0 || version_lag != Some(0)) {
                 return Err(format!("{found} slices, but {requested} were requested"));
             }
-            let (whole, _) = Codec::F32.payload_bytes(slices.clone());
+            let (whole, _) = PayloadSlice::payload_bytes(&values.parts, Codec::F32);
             encoding = match version_lag.filter(|_| values.payload_bytes < whole) {
                 Some(version_lag) => Self::Patches(patch, version_lag),
                 None => Self::Full(Codec::F32),
             };
         }
-        let bytes = slices.map(|slice| encoding.bytes(slice)).fold(0, u64::saturating_add);
+        let bytes = values.parts.iter().map(|part| encoding.bytes(part)).fold(0, u64::saturating_add);
         match bytes == values.payload_bytes {
             true => Ok(encoding),
             false => Err(format!("a payload of {} bytes for {bytes} bytes of slices", values.payload_bytes)),
         }
     }
 
-    /// The encoded size in bytes of a slice with `values` elements.
-    fn bytes(self, values: u64) -> u64 {
+    /// The encoding of one slice in a reply with this encoding.
+    pub(crate) fn of(self, part: &PayloadSlice) -> Self {
         match self {
-            Self::Full(codec) => codec.payload_bytes([values]).0,
-            Self::Patches(patch, count) => patch.bytes(values).saturating_mul(count),
+            Self::Full(codec) => Self::Full(part.codec(codec)),
+            Self::Patches(patch, count) => Self::Patches(part.patch(patch), count),
+        }
+    }
+
+    /// The encoded size of a slice in bytes.
+    fn bytes(self, part: &PayloadSlice) -> u64 {
+        match self.of(part) {
+            Self::Full(codec) => codec.payload_bytes([part.elements]).0,
+            Self::Patches(patch, count) => patch.bytes(part.elements).saturating_mul(count),
         }
     }
 
@@ -61,7 +68,7 @@ impl PullEncoding {
     /// # Panics
     /// If the size does not fit in `usize`.
     pub(crate) fn part_bytes(self, part: &PayloadSlice) -> usize {
-        usize::try_from(self.bytes(part.elements)).expect("an encoded slice is no larger than its parameters")
+        usize::try_from(self.bytes(part)).expect("an encoded slice is no larger than its parameters")
     }
 }
 
@@ -96,9 +103,7 @@ mod tests {
     /// Builds a reply with up to two slices, of 64 and 10 elements. One version's patches for both take 10
     /// bytes.
     fn values(codec: &str, version: u64, parts: usize, payload_bytes: u64) -> PullReply {
-        let parts = [PayloadSlice { slice: 3, elements: 64 }, PayloadSlice { slice: 5, elements: 10 }]
-            [..parts]
-            .to_vec();
+        let parts = [PayloadSlice::new(3, 64), PayloadSlice::new(5, 10)][..parts].to_vec();
         let (step, version, codec) = (Step(9), Version(version), codec.parse().unwrap());
         let (examples, clients, held_us) = (Examples(0), Vec::new(), 0);
         PullReply {

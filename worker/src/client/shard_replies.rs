@@ -183,7 +183,7 @@ impl ShardReplies {
             let buffer = rest.find(|(_, (slice, _))| *slice == part.slice);
             let buffer = buffer.filter(|(_, (_, buffer))| buffer.len() as u64 == part.elements);
             let (slice_index, (_, buffer)) = buffer.ok_or_else(|| self.unexpected_slice_error(part))?;
-            match encoding {
+            match encoding.of(part) {
                 PullEncoding::Full(codec) => self.read_slice(codec, part, slice_index, buffer).await?,
                 PullEncoding::Patches(patch, _) => {
                     pull_encoding::apply_patches(
@@ -220,7 +220,7 @@ impl ShardReplies {
             sender.send(ParameterChunk::Started { shard, step: values.step, ready_until: ready_until(0) });
         for (i, SliceRange { part, index, flat, .. }) in slices.iter().enumerate() {
             let ready_until = ready_until(i + 1);
-            let _ = sender.send(match encoding {
+            let _ = sender.send(match encoding.of(part) {
                 PullEncoding::Full(codec) => {
                     let mut values = pool.take(flat.len());
                     self.read_slice(codec, part, *index, &mut values).await?;

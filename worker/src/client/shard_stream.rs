@@ -151,7 +151,7 @@ impl ShardStream {
     ) -> Result<(), ClientError> {
         let parts: Vec<PayloadSlice> = parts.iter().rev().map(|slice| slice.part).collect();
         let (count, shard) = (parts.len(), self.outbound.shard);
-        let (payload_bytes, _) = self.codecs.push.payload_bytes(parts.iter().map(|part| part.elements));
+        let (payload_bytes, _) = PayloadSlice::payload_bytes(&parts, self.codecs.push);
         let pull = self.build_pull(pull);
         let body = Body::Push { push: self.build_push(push, parts, payload_bytes), pull };
         if count == 0 {

@@ -158,7 +158,7 @@ impl ScriptedRun {
     pub(crate) fn parts(&self, shard: ShardId) -> Vec<PayloadSlice> {
         let placement = self.plan.placement().unwrap();
         let slices = (0..).zip(placement.slices()).filter(|(_, s)| s.shard == shard);
-        slices.map(|(slice, s)| PayloadSlice { slice, elements: s.len }).collect()
+        slices.map(|(slice, s)| PayloadSlice::new(slice, s.len)).collect()
     }
 
     /// Builds a shard's pull reply with every parameter set to `value`. The reply uses the plan's pull codec

@@ -2,9 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use windlass_common::codec::Codec;
 use windlass_common::exit::Exit;
-use windlass_common::plan::{Plan, UpdateRule};
+use windlass_common::plan::Plan;
 use windlass_ps::aggregator::{AggregatorThread, rule};
 use windlass_study::Kind;
 
@@ -17,7 +16,6 @@ use crate::launcher::check_target_range;
 use crate::launcher::initial_state::{self, InitialState};
 use crate::launcher::signals::Interrupts;
 use crate::run_dir::{self, INITIAL_FILE, MODEL_FILE, PLAN_FILE, model_file};
-use crate::ui::remark;
 
 /// The plan of a new run, or that of an existing one with the settings that have changed. This writes nothing.
 pub(crate) fn plan(name: &str, run: &RunFlags) -> Outcome<Plan> {
@@ -97,7 +95,6 @@ fn new_plan(name: &str, run: &RunFlags) -> Outcome<Plan> {
         let hint = "for a script, pass the file that `windlass describe` writes";
         model_file::load(&file, &plan).map_err(|failure| failure.with_hint(hint))?;
     }
-    warn_about_compressed_buffers(&plan);
     Ok(plan)
 }
 
@@ -113,26 +110,6 @@ fn description(run: &RunFlags) -> Outcome<Option<Description>> {
         file.parent().into_iter().chain(run.first_run.as_deref()).map(|run| run.join(INITIAL_FILE));
     let Some(source) = sources.find(|source| source.exists()) else { return Ok(None) };
     Description::load(&source)?.map(|description| description.with_parameters_of(&file)).transpose()
-}
-
-/// Sites replace the buffers of the organizer's sample with their own only if no codec would round them.
-fn warn_about_compressed_buffers(plan: &Plan) {
-    // Training itself estimates these, as in `_strategies/scaling.py`.
-    let is_running = |name: &str| {
-        ["running_", "moving_", "batch_stats", "['mean']", "['var']"].iter().any(|part| name.contains(part))
-    };
-    let mut variables = plan.model.variables.iter().zip(&plan.model.updates);
-    let buffer =
-        variables.find(|(variable, rule)| **rule == UpdateRule::Change && !is_running(&variable.name));
-    if let Some((buffer, _)) = buffer.filter(|_| [plan.codecs.push, plan.codecs.pull] != [Codec::F32; 2]) {
-        remark(&format!(
-            "warning: with a codec, the buffer {} keeps the value that it has in the initial model \
-             [constant-buffer]\n\
-             hint: if the script computes it from its data, describe the model with realistic data, or do \
-             not compress",
-            buffer.name
-        ));
-    }
 }
 
 fn initial_file(flags: &ServeFlags) -> Outcome<Option<PathBuf>> {

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use windlass_common::ids::{Step, WorkerId};
 use windlass_common::kernels::reduce::{Contribution, ScaledContribution};
+use windlass_common::kernels::statistics::statistics_weight;
 use windlass_common::plan::{AggregationRule, ClientWeighting, StaleGradientPolicy};
 use windlass_common::wire::{CohortEntry, Outcome, SettledPushRecord};
 
@@ -123,7 +124,16 @@ impl<B: PushedGradient> Shard<B> {
                     .values()
                     .map(|h| ScaledContribution { scale: scale(h) * weight(h), values: h.elements() })
                     .collect();
-                self.store.apply(StepGradient::ScaledSum(&pushes, size as f32), learning_rate);
+                let statistics = members.values().map(|h| ScaledContribution {
+                    scale: statistics_weight(version.0 - h.push.base_version.0) * weight(h) / size as f32,
+                    values: h.elements(),
+                });
+                let statistics = Vec::from_iter(statistics);
+                self.store.apply_stale(
+                    StepGradient::ScaledSum(&pushes, size as f32),
+                    &statistics,
+                    learning_rate,
+                );
             }
             ApplyRule::Round { .. } => {
                 let pushes: Vec<_> = members.values().map(|h| self.weighted_contribution(h)).collect();

@@ -5,6 +5,8 @@
 //! are reported to the coordinator, except under `HoldAll`, where the shard closes the step itself.
 
 use windlass_common::ids::{ClientId, Sequence, Step, Version, WorkerId};
+use windlass_common::kernels::reduce::ScaledContribution;
+use windlass_common::kernels::statistics::statistics_weight;
 use windlass_common::plan::{ClientWeighting, StaleGradientPolicy};
 use windlass_common::wire::{ClientTask, CohortEntry, Outcome, Push, Reject, Report};
 
@@ -101,7 +103,11 @@ impl<B: PushedGradient> Shard<B> {
                     }
                 };
                 self.accept_push(worker, client, sequence, step.next());
-                self.store.apply(combined, learning_rate);
+                let statistics = self.shape.has_statistics().then(|| ScaledContribution {
+                    values: held.elements(),
+                    scale: statistics_weight(latest.0 - base_version.0),
+                });
+                self.store.apply_stale(combined, statistics.as_slice(), learning_rate);
                 let scaled =
                     |table_rate| rules::scaled_learning_rate(scaling, table_rate, latest.0 - base_version.0);
                 self.apply_pushed_rows([&held].into_iter(), |table_rate| {
@@ -174,7 +180,7 @@ impl<B: PushedGradient> Shard<B> {
     /// Whether pushes are decoded during the update, and should therefore be passed to the shard still
     /// encoded.
     pub fn decodes_during_update(&self) -> bool {
-        self.apply_rule.decodes_during_update(self.shape.codecs.push)
+        self.apply_rule.decodes_during_update(self.shape.codecs.push) && !self.shape.has_statistics()
     }
 
     /// Whether a worker continues as soon as it has the `Held` receipts for a push. In sync mode, it waits

@@ -54,7 +54,7 @@ impl Reference {
     /// Creates a reference from `slices`, with an empty patch history.
     pub(super) fn new(patch: Patch, parts: Vec<PayloadSlice>, slices: Vec<SharedSlice>) -> Self {
         let values: u64 = parts.iter().map(|part| part.elements).sum();
-        let patch_bytes: u64 = parts.iter().map(|part| patch.bytes(part.elements)).sum();
+        let patch_bytes: u64 = parts.iter().map(|part| part.patch(patch).bytes(part.elements)).sum();
         let break_even_count = (4 * values).saturating_sub(1) / patch_bytes.max(1);
         let patches_max = usize::try_from(break_even_count).unwrap_or(usize::MAX).min(PATCHES_MAX);
         let spares = slices.iter().map(|_| Recycler::default()).collect();
@@ -75,9 +75,12 @@ impl Reference {
     pub(super) fn advance<'a>(&mut self, values: impl Iterator<Item = &'a SharedSlice>, spares_max: usize) {
         let mut encoded_patch = self.take_patch_buffer();
         let bytes = Arc::get_mut(&mut encoded_patch).expect("the patch buffer is not shared");
-        for ((values, reference), spares) in values.zip(&mut self.slices).zip(&mut self.spares) {
+        let patches = self.parts.iter().map(|part| part.patch(self.patch));
+        for (((values, reference), spares), patch) in
+            values.zip(&mut self.slices).zip(&mut self.spares).zip(patches)
+        {
             if let Some(reference) = Arc::get_mut(reference) {
-                self.patch.write(values, reference, bytes);
+                patch.write(values, reference, bytes);
                 continue;
             }
             let mut next = take_or_allocate(spares, values.len());
@@ -88,7 +91,7 @@ impl Reference {
                 .zip(next_buffer.chunks_mut(COPY_CHUNK_ELEMENTS));
             for ((values, before), reference) in pieces {
                 reference.copy_from_slice(before);
-                self.patch.write(values, reference, bytes);
+                patch.write(values, reference, bytes);
             }
             spares.recycle(std::mem::replace(reference, next));
             spares.trim_free(spares_max);
@@ -131,7 +134,7 @@ impl Reference {
         let mut end = 0;
         let places = self.parts.iter().map(|part| {
             let start = end;
-            end += self.patch.bytes(part.elements) as usize;
+            end += part.patch(self.patch).bytes(part.elements) as usize;
             start..end
         });
         ReferenceSnapshot {

@@ -32,6 +32,11 @@ impl ShardShape {
         self.parts.iter().map(|p| p.elements).sum()
     }
 
+    /// Whether the shard has running statistics, which are sent as float32 with any codec.
+    pub fn has_statistics(&self) -> bool {
+        self.parts.iter().any(|part| part.is_exact)
+    }
+
     /// Checks that a push lists every slice of this shard exactly once, in any order and with the correct
     /// length. Also checks its codec, payload size, example count and work.
     ///
@@ -42,7 +47,7 @@ impl ShardShape {
             self.ranges_of(&push.parts)?;
         }
         check_codec(self.codecs.push, push.codec)?;
-        let (min, max) = push.codec.payload_bytes(self.parts.iter().map(|p| p.elements));
+        let (min, max) = PayloadSlice::payload_bytes(&self.parts, push.codec);
         let found = push.payload_bytes;
         if !(min..=max).contains(&found) {
             return Err(match min == max {
@@ -65,7 +70,7 @@ impl ShardShape {
     /// Returns the element range of each of `parts` within the shard's concatenated slices.
     ///
     /// # Errors
-    /// If a slice is unknown, has the wrong length, or does not appear exactly once.
+    /// If a slice is unknown, has the wrong length or codec, or does not appear exactly once.
     pub fn ranges_of(&self, parts: &[PayloadSlice]) -> Result<Vec<Range<usize>>, Reject> {
         let mut end = 0;
         let unclaimed = self.parts.iter().map(|part| {
@@ -77,6 +82,7 @@ impl ShardShape {
         // Examine no more entries than the shard has slices, however long the list is.
         for part in parts.iter().take(unclaimed.len()) {
             let index = self.slice_index(part.slice, Some(part.elements))?;
+            check_codec(self.parts[index].codec(self.codecs.push), part.codec(self.codecs.push))?;
             ranges.extend(unclaimed[index].take());
         }
         let expected = unclaimed.len() as u64;
@@ -116,7 +122,7 @@ impl ShardShape {
 
 pub(super) fn parts_of(placement: &Placement, shard: ShardId) -> Vec<PayloadSlice> {
     let all = (0_u32..).zip(placement.slices());
-    all.filter(|(_, s)| s.shard == shard).map(|(slice, s)| PayloadSlice { slice, elements: s.len }).collect()
+    all.filter(|(_, s)| s.shard == shard).map(|(slice, _)| placement.part(slice)).collect()
 }
 
 fn check_codec(expected: Codec, found: Codec) -> Result<(), Reject> {

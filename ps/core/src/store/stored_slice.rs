@@ -80,6 +80,8 @@ impl StoredSlice {
         pull_codec: Option<Codec>,
         compute: impl FnOnce(UpdateBuffers<'_>),
     ) {
+        // A worker cannot fill gaps in a slice that is not in the codec of its payload.
+        let pull_codec = pull_codec.filter(|&codec| self.part.codec(codec) == codec);
         let Self { rule, offset, current, state, spares, encoded, encode_buffers, block_ages, .. } = self;
         let (rule, offset, len) = (*rule, *offset, current.len());
         encode_buffers.recycle(encoded);

@@ -541,7 +541,7 @@ fn missing_duplicate_or_unknown_parts_are_rejected() {
     assert_eq!(shape.ranges_of(&[c, b, a, b]), Err(incomplete(4)));
     assert_eq!(shape.ranges_of(&[]), Err(incomplete(0)));
     let unknown = Reject::UnknownSlice { shard: ShardId(0), slice: 7 };
-    assert_eq!(shape.ranges_of(&[c, PayloadSlice { slice: 7, elements: 30 }, a]), Err(unknown));
+    assert_eq!(shape.ranges_of(&[c, PayloadSlice::new(7, 30), a]), Err(unknown));
     let wrong = Reject::WrongLength { slice: 1, expected: 2000, found: 1999 };
     assert_eq!(shape.ranges_of(&[c, PayloadSlice { elements: 1999, ..b }, a]), Err(wrong));
     assert_eq!(shape.ranges_of(&[c, a, b]), Ok(vec![2100..2130, 0..100, 100..2100]));

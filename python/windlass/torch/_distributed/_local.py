@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 from ..._errors import note, refused, warn
 from ..._runtime._connection import Connection
 from ..._runtime._launcher import Launcher
-from ..._state._replica import Loss, Replica
+from ..._state._replica import Kind, Loss, Replica
 from ..._state._variables import Variables
 from ..._strategies import RankUpdates
 from .. import _registry, _validation
@@ -103,7 +103,8 @@ class LocalTrainer(Trainer):
         initial = identity_of(models) if link.rank == 0 else None
         replica = DdpReplica(models, link.client.parameters_min())
         variables = Variables(replica, "updates", is_released_format=False)
-        declared = [(name, shape, name in variables.statistics) for name, shape in variables.declared]
+        frozen = set(replica.names_of(Kind.FROZEN))
+        declared = [(n, shape, n in variables.statistics, n in frozen) for n, shape in variables.declared]
         link.define_model(declared, f"starting to train a model with {variables.layout.size} parameters")
         connection = Connection(link.launcher, link.client, variables, "updates", None)
         self._models, self._before_load = models, None

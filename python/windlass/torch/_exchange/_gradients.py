@@ -140,7 +140,7 @@ class GradientsTraining(Training):
         if self._overlapped_lr is None:
             self.strategy.before_step()
             # Buffers are the last variables, so they are sent first.
-            for name, delta in self.strategy.statistics_deltas().items():
+            for name, delta in self.strategy.pushed_statistics().items():
                 self._flat[self.strategy.variables.places[name]] = delta
             self._overlapped_lr = lr
         elif self._overlapped_lr != lr:

@@ -157,7 +157,7 @@ fn push(worker: u32, sequence: u64) -> Body {
         metrics: Vec::new(),
         learning_rate: None,
         codec: Codec::F32,
-        parts: vec![PayloadSlice { slice: 0, elements: PARAMETER_COUNT as u64 }],
+        parts: vec![PayloadSlice::new(0, PARAMETER_COUNT as u64)],
         payload_bytes: PARAMETER_COUNT as u64 * 4,
         rows: Vec::new(),
     };
@@ -228,7 +228,7 @@ async fn session(
             held_us: 0,
             clients: Vec::new(),
             codec: Codec::F32,
-            parts: vec![PayloadSlice { slice: 0, elements: PARAMETER_COUNT as u64 }],
+            parts: vec![PayloadSlice::new(0, PARAMETER_COUNT as u64)],
             payload_bytes: PARAMETER_COUNT as u64 * 4,
         };
         sender.send(&encoded(worker, Body::Parameters(answer)), [bytes_of(Arc::new(values))]).await?;
