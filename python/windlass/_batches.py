@@ -136,7 +136,7 @@ def deliver(strategy: Strategy, open_epoch: Callable[[Cursor], Epoch]) -> Genera
     """Yields the batches of one epoch. Checkpoints are taken, and restored, between them."""
     strategy.prepare()
     if not strategy.is_over:
-        strategy.end_epoch()
+        strategy.begin_batches()
     cursor = strategy.progress.open_epoch()
     try:
         if cursor.is_skipped:
@@ -180,7 +180,7 @@ def _deliver_epoch(strategy: Strategy, cursor: Cursor, epoch: Epoch) -> Iterator
     if cursor.is_resumed and is_first and not strategy.averages:
         progress.follows_empty_epoch = True
     if not strategy.is_over and not strategy.is_finished:
-        strategy.end_epoch()
+        strategy.end_batches()
 
 
 def _warn_about_skipping(strategy: Strategy) -> None:

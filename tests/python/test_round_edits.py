@@ -1,7 +1,7 @@
-"""A script that edits its parameters between rounds learns that its update was already sent."""
+"""What a script does to its parameters after its batches is a part of its update, or else an error."""
 
+import numpy as np
 import pytest
-from studies import Study
 from workspace import requires
 
 pytestmark = [requires("torch"), pytest.mark.ci]
@@ -9,34 +9,110 @@ pytestmark = [requires("torch"), pytest.mark.ci]
 SCRIPT = """
 import copy, torch, windlass.torch
 torch.manual_seed(0)
-# This layer changes its own weights in the forward pass.
-model = torch.nn.Embedding(8, 2, max_norm=0.5)
-optimizer = torch.optim.SGD(model.parameters(), 0.1)
-loader = windlass.torch.join(model, optimizer, torch.utils.data.DataLoader(range(8), 2))
-for epoch in windlass.epochs(3):
-    for ids in loader:
+model = torch.nn.Linear(1, 1, bias=False)
+torch.nn.init.zeros_(model.weight)
+optimizer = torch.optim.SGD(model.parameters(), 1)
+data = torch.utils.data.DataLoader(torch.ones(8, 1), 2)
+loader = windlass.torch.join(model, optimizer, data{validate})
+for epoch in {loop}(3):
+    start = model.weight.item()
+    for inputs in loader:
         optimizer.zero_grad()
-        model(ids).sum().backward()
+        (-model(inputs).mean()).backward()
         optimizer.step()
-    {}
+    {edit}
 windlass.torch.finish(model)
 """
+VALIDATE = ", validate=lambda: ({'loss': model.weight.item()}, 1)"
+# Each step adds 1 to the weight. Worker 0 limits the update of a round to 0.25, and worker 1 to 0.5.
+LIMIT = "start + 0.25 * (1 + windlass.rank())"
+CLIP = f"model.weight.data.clamp_(max={LIMIT})"
+LOAD = f"model.load_state_dict(dict(weight=model.weight.clamp(max={LIMIT})))"
 SCALE = "model.weight.data.mul_(0.5)"
-LOAD_OWN = "model.load_state_dict({'weight': model.weight * windlass.rank()})"
 SWAP_AND_RESTORE = f"saved = copy.deepcopy(model.state_dict()); {SCALE}; model.load_state_dict(saved)"
+FEDAVG = "--mode fedavg --workers 2"
+
+KERAS = """
+import keras, numpy as np, windlass.keras
+model = keras.Sequential([keras.Input((1,)), keras.layers.Dense(1, use_bias=False, kernel_initializer="zeros")])
+model.compile(keras.optimizers.SGD(1.0), loss=lambda _, output: -output)
+
+class Clip(keras.callbacks.Callback):
+    def on_epoch_begin(self, epoch, logs): self.start = model.get_weights()[0]
+    def on_epoch_end(self, epoch, logs): model.set_weights([np.minimum(model.get_weights()[0], self.start + 0.25)])
+
+x = np.ones((8, 1))
+model.fit(x, x, batch_size=2, epochs=3, verbose=0, callbacks=[windlass.keras.Share(), Clip()])
+"""
+LIGHTNING = """
+import lightning, torch, windlass
+
+class Module(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.weight = torch.nn.Parameter(torch.zeros(1))
+    def training_step(self, inputs, _): return -(self.weight * inputs).mean()
+    def configure_optimizers(self): return torch.optim.SGD(self.parameters(), 1)
+    def on_train_epoch_start(self): self.start = self.weight.item()
+    def on_train_epoch_end(self): self.weight.data.clamp_(max=self.start + 0.25)
+
+trainer = lightning.Trainer(max_epochs=3, logger=False, enable_checkpointing=False, enable_progress_bar=False)
+trainer.fit(Module(), torch.utils.data.DataLoader(torch.ones(8, 1), 2))
+"""
+
+
+def script(edit, loop="windlass.epochs", validate=""):
+    return SCRIPT.format(edit=edit, loop=loop, validate=validate)
+
+
+def weight_of(workspace, run):
+    (weight,) = workspace.model(run).values()
+    return weight.item()
+
+
+def start_site(study, source, flags=""):
+    command = study.workspace.write(source)
+    command[1:1] = ["-m", "windlass"] * (source == LIGHTNING)
+    server = study.serve(f"{study.describe(*command)} --sites 1 --rounds 3 {flags}")
+    study.invite("oslo")
+    return server, study.join("oslo", "--", *command)
 
 
 @pytest.mark.parametrize(
-    ("edit", "is_late", "differs"),
-    [(SCALE, True, False), (LOAD_OWN, True, True), (SWAP_AND_RESTORE, False, False)],
+    "source",
+    [
+        pytest.param(script(CLIP), id="epochs"),
+        pytest.param(script(LOAD, "range"), id="range"),
+        pytest.param(KERAS, id="keras", marks=requires("keras")),
+        pytest.param(LIGHTNING, id="lightning", marks=requires("lightning")),
+    ],
 )
-def test_a_rehearsal_warns_only_about_lasting_changes(workspace, edit, is_late, differs):
-    errors = workspace.train(SCRIPT.format(edit), "--mode fedavg --workers 2").stderr
-    assert ("[update-already-sent]" in errors, "[different-weights]" in errors) == (is_late, differs)
+def test_a_site_sends_its_clipped_update(study, source):
+    server, site = start_site(study, source)
+    assert "warning" not in site.finish().stderr
+    server.finish()
+    assert weight_of(study.workspace, "study") == 3 * 0.25
 
 
-def test_a_site_warns_even_in_a_study_of_one_round(workspace):
-    study, command = Study(workspace), workspace.write(SCRIPT.format(SCALE))
-    study.serve(f"{study.describe(*command)} --sites 1 --rounds 1")
-    study.invite("oslo")
-    assert "train_clients" in study.join("oslo", "--", *command).finish().stderr
+def test_a_site_stops_if_the_organizer_makes_it_send_updates_before_its_edit(study):
+    _, site = start_site(study, script(CLIP), "--sync-every 3")
+    assert "without `--sync-every`" in site.finish(5).stderr
+
+
+@pytest.mark.parametrize("edit", [CLIP, pytest.param(LOAD, marks=pytest.mark.slow)])
+def test_a_rehearsal_that_validates_averages_the_clipped_updates(workspace, edit):
+    errors = workspace.train(script(edit, validate=VALIDATE), FEDAVG).stderr
+    assert "warning" not in errors
+    assert weight_of(workspace, "run") == 3 * np.mean([0.25, 0.5])
+
+
+@pytest.mark.parametrize("edit", [CLIP, LOAD, f"if windlass.rank() == 0: {SCALE}"])
+def test_a_late_edit_that_differs_between_workers_is_an_error(workspace, edit):
+    errors = workspace.train(script(edit), FEDAVG, code=5).stderr
+    assert "had already been sent" in errors and "pass validate=" in errors
+
+
+@pytest.mark.parametrize(("edit", "weight"), [(SCALE, 1.75), (SWAP_AND_RESTORE, 6)])
+def test_other_scripts_edit_the_global_model(workspace, edit, weight):
+    assert "warning" not in workspace.train(script(edit), FEDAVG).stderr
+    assert weight_of(workspace, "run") == weight

@@ -138,15 +138,13 @@ pub(super) fn names(calls: &[Logged]) -> BTreeSet<String> {
         .collect()
 }
 
-/// Whether logged metrics take precedence over those of `validate=`. If they are of held-out data they do, because
-/// every mode has them.
+/// Whether logged metrics take precedence over those of `validate=`. They do only if those lack the metric, because a
+/// script that passes `validate=` has its local model after its batches.
 pub(super) fn is_preferred(logged: &[Logged], validations: &[Logged], metric: &Metric) -> bool {
     let has_metric = |calls: &[Logged]| {
         find(&calls.iter().flat_map(|call| call.metrics.keys()).collect(), &metric.name).is_some()
     };
-    let is_held_out =
-        evaluations(logged, metric).is_some_and(|(source, _)| source.set != EvaluationSet::Reported);
-    (has_metric(logged), is_held_out) > (has_metric(validations), false)
+    has_metric(logged) && !has_metric(validations)
 }
 
 /// One evaluation for each call with the ranking metric, or else for each with an accuracy, or else a loss.

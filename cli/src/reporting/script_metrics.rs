@@ -43,7 +43,7 @@ impl RunRecord {
             None => return,
         };
         let metric = self.plan.ranking_metric();
-        let validations = if pattern.is_none() { self.validations() } else { Vec::new() };
+        let validations = self.validations();
         let is_validated = logged::evaluations(&validations, &metric).is_some()
             && !logged::is_preferred(&calls, &validations, &metric);
         if is_validated {

@@ -145,6 +145,10 @@ class Progress:
             return self.position(Place.BATCH)
         return None if loop is None else self.position(Place.LOOP)
 
+    def next_epoch_position(self) -> Position:
+        """Returns the position at which the script asks for the first batch of its next epoch."""
+        return self.position(Place.BATCH)._replace(epochs=self._epochs + 1, epoch=self._epochs, offset=0)
+
     def capture(self) -> dict[str, Any]:
         """Returns what a `Target` needs besides the position."""
         cursors = [c for c in self._cursors.values() if c.has_trained or c is self._latest]
@@ -256,8 +260,11 @@ class Progress:
 
     def reach_finish(self) -> None:
         """Records that the script calls `finish`."""
-        if self.target is not None and self.target.position.place == Place.FINISH:
-            self.arrive()
+        if self.target is not None:
+            position = self.target.position
+            follows_last_epoch = position == self.next_epoch_position()._replace(steps=position.steps)
+            if position.place == Place.FINISH or follows_last_epoch:
+                self.arrive()
         self.give_up("the script left its training loop before it reached the saved position")
 
     def arrive(self) -> None:

@@ -155,8 +155,16 @@ class Strategy(abc.ABC):
     @abc.abstractmethod
     def _after_step(self, examples: int, loss: Loss | None) -> None: ...
 
+    def begin_batches(self) -> None:
+        """Call this before an epoch's first batch. The script may have left the previous epoch early."""
+        self.end_epoch()
+
+    def end_batches(self) -> None:
+        """Call this after an epoch's last step, before the script's own code for the end of the epoch."""
+        self.end_epoch()
+
     def end_epoch(self) -> None:  # noqa: B027, optional
-        """Call this after an epoch's last step. In federated modes, it ends the round."""
+        """Call this when an epoch is over. In federated modes, it ends the round."""
 
     def safe_point(self, place: Place) -> None:  # noqa: B027, optional
         """Call this where the script could resume, at the same points on all workers. It may save state."""

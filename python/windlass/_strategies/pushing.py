@@ -380,9 +380,23 @@ class Pushing(Strategy):
 
     def _before_push(self) -> None:
         """Records the script's position, so that the record exists if the push counts."""
-        position = self.progress.next_position()
+        position = self._next_position()
         self._pushed_position = position or self._pushed_position
         self._local.save_position(self.step, position)
+        if self._would_repeat_steps():
+            self.launcher.report_obstacle("the script would repeat the steps of its current epoch")
+        self._report_unrestored()
+
+    def _next_position(self) -> Position | None:
+        return self.progress.next_position()
+
+    def _would_repeat_steps(self) -> bool:
+        """Without a loader, a script can resume only where an iteration of `windlass.epochs` begins."""
+        return self.progress.is_in_bare_epoch
+
+    def _report_unrestored(self) -> None:
+        if (reason := self.find_unrestored()) is not None:
+            self.launcher.report_obstacle(reason)
 
     def _push(
         self,

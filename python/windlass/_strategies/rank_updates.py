@@ -17,6 +17,11 @@ class RankUpdates(Updates):
         # The examples that the adapter has counted since the last push.
         self.work = 0
 
+    @property
+    def _ends_rounds_late(self) -> bool:
+        """The adapter sees only the steps, and validation may need the process group."""
+        return False
+
     def start(self) -> None:
         if self.launcher.rank == 0:
             self._assign()

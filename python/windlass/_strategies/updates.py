@@ -55,6 +55,10 @@ class Updates(Pushing):
         checks_first = replica.is_copy and not self._takes_local_steps
         self._spikes = None if is_plain_average or launcher.size == 1 else SpikeCheck(checks_first)
         self._edits = RoundEdits(launcher, replica)
+        # The steps as of the latest push and of the latest end of an epoch's batches.
+        self._pushed_steps = self._steps_at_last_batches = 0
+        # Whether the script has loaded weights between its batches and the end of this round, or of any.
+        self._has_loaded_in_round = self._loads_in_rounds = False
         directory = SITE_DIRECTORY if launcher.is_site else f"worker-{launcher.rank}.local"
         self._local_tensors = LocalTensors(replica, launcher.directory / directory)
         # The local tensors that an earlier process of this worker has left.
@@ -63,6 +67,23 @@ class Updates(Pushing):
     @property
     def _delta(self) -> Flat:
         return self._constants.update
+
+    @property
+    def _ends_rounds_late(self) -> bool:
+        """Whether a round includes what the script does after its batches, such as clipping its update."""
+        is_client = self.launcher.is_private or self.validate is not None
+        return is_client and self._has_epoch_rounds and not self.replica.is_copy
+
+    @property
+    def _follows_batches(self) -> bool:
+        """Whether the script has finished the batches of such a round, but not yet the round."""
+        return self._ends_rounds_late and self._local_steps in self._epoch_ends
+
+    @property
+    def _place(self) -> str:
+        """Names the current point of the training alike on all workers that have the same global model."""
+        moment = self.step if self.launcher.mode == "fedavg" else self.progress.steps
+        return f"{self.progress.training}:{moment}"
 
     def start(self) -> None:
         super().start()
@@ -141,14 +162,11 @@ class Updates(Pushing):
 
     def weights_loaded(self, names: Collection[str] | None = None) -> None:
         super().weights_loaded(names)
-        if not self._is_catching_up:
-            places, moment = (
-                self.variables.places,
-                self.step if self.launcher.mode == "fedavg" else self.progress.steps,
-            )
-            self._edits.on_load(
-                places if names is None else places.keys() & names, f"{self.progress.training}:{moment}"
-            )
+        if self._follows_batches:
+            self._has_loaded_in_round = True
+        elif not self._is_catching_up:
+            places = self.variables.places
+            self._edits.on_load(places if names is None else places.keys() & names, self._place)
 
     def safe_point(self, place: Place) -> None:
         if place == Place.BATCH:
@@ -174,6 +192,8 @@ class Updates(Pushing):
         has_reply = self._background_push is not None and self._background_push.is_done
         if has_reply or self._is_due():
             self._synchronize()
+            if self._has_epoch_rounds:
+                self._edits.on_update_sent(self._place)
         if self._local_steps:
             self.replica.take_sample()
 
@@ -199,19 +219,58 @@ class Updates(Pushing):
             return time.monotonic() - self._last_sync >= seconds
         return self._local_steps >= (steps or 1)
 
+    def begin_batches(self) -> None:
+        loop = self.progress.loop
+        if self._ends_rounds_late and loop is not None and not loop.counts_steps:
+            self._note_epoch_end()
+        else:
+            self.end_epoch()
+
+    def end_batches(self) -> None:
+        earlier, self._steps_at_last_batches = self._steps_at_last_batches, self.progress.steps
+        if self._ends_rounds_late:
+            self._note_epoch_end()
+            if self.progress.loop is None:
+                note(
+                    "the next global model arrives with the first batch of the next epoch; to have it when "
+                    "the epoch begins, loop over windlass.epochs()"
+                )
+        elif self._has_epoch_rounds:
+            self.end_epoch()
+        elif self._pushed_steps > earlier and (self.launcher.is_private or not self._local_steps):
+            self._edits.on_update_sent(self._place)
+
     def end_epoch(self) -> None:
         # Outside a step, the script would not see the pulled parameters, and would continue from its own.
         if not self.replica.is_copy:
             self.count_epoch()
 
-    def count_epoch(self) -> None:
-        """Pushes the local steps, if this epoch completes a round. An epoch without steps does not count."""
-        if self._has_epoch_rounds and self._local_steps:
+    def _note_epoch_end(self) -> None:
+        if self._local_steps:
             self._local_examples += self.take_unreported()
             self._epoch_ends.add(self._local_steps)
-            if len(self._epoch_ends) >= self.launcher.local_epochs:
-                self._assign_loaded_weights()
-                self._synchronize()
+
+    def count_epoch(self) -> None:
+        """Pushes the local steps, if this epoch completes a round. An epoch without steps does not count."""
+        if not (self._has_epoch_rounds and self._local_steps):
+            return
+        self._note_epoch_end()
+        if self._has_loaded_in_round:
+            # These weights are the result of this worker's round, and do not replace those of the run.
+            self.has_loaded_weights, self._has_loaded_in_round, self._loads_in_rounds = False, False, True
+        if len(self._epoch_ends) >= self.launcher.local_epochs:
+            self._assign_loaded_weights()
+            self._synchronize()
+            if not self._ends_rounds_late:
+                self._edits.on_update_sent(self._place)
+
+    def _next_position(self) -> Position | None:
+        position = super()._next_position()
+        return self.progress.next_epoch_position() if position is None and self._epoch_ends else position
+
+    def _would_repeat_steps(self) -> bool:
+        # The restarted script finds out whether it was lost between the end of a round and the next epoch.
+        return super()._would_repeat_steps() and not self._has_epoch_rounds
 
     def _synchronize(self, is_last: bool = False) -> None:
         self._check_frozen(_UNFREEZE_HINT)
@@ -240,8 +299,7 @@ class Updates(Pushing):
         if self._background_push is None:
             self.load_pulled()
         self._after_pull()
-        if not is_last:
-            self._edits.on_round_end()
+        self._pushed_steps = self.progress.steps
         self._last_sync = time.monotonic()
 
     def _before_push(self) -> None:

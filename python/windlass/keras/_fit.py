@@ -311,8 +311,17 @@ class _Fit:
             stops = bool(_metrics.mean(strategy, stops, 1, "stopping") > 0)
         self._model.stop_training = loop.is_broken = stops or strategy.is_over
         loop.iteration += 1
-        if strategy.launcher.is_site and not stops:
-            strategy.end_iteration(loop)
+        if strategy.launcher.is_site:
+            self._end_round(stops)
+
+    def _end_round(self, is_last: bool) -> None:
+        """A site sends its update only now, with whatever the script's callbacks have done to its weights."""
+        if not is_last:
+            self._strategy.end_iteration(self._loop)
+        elif not self._strategy.is_over:
+            self._strategy.end_epoch()
+        self._model.stop_training = self._loop.is_broken = is_last or self._strategy.is_over
+        self._trained_digest = self._digest()
 
     def _digest(self) -> str:
         return _tree.digest(self._replica.read_all().values())

@@ -105,14 +105,14 @@ class IslandTraining(TrainingEvents):
         while self._ending:
             next(self._ending.pop(), None)
 
-    def end_epoch(self) -> None:
+    def end_epoch(self, only_batches: bool = False) -> None:
         """Ends an epoch whose loader the script may not read to its end. All processes call this."""
 
         def lead() -> bool:
             self.end_postponed()
-            if not self.leading.strategy.is_over:
-                self.leading.strategy.end_epoch()
-            return self.leading.strategy.is_over
+            if not (strategy := self.leading.strategy).is_over:
+                (strategy.end_batches if only_batches else strategy.end_epoch)()
+            return strategy.is_over
 
         if not self._is_finished:
             self.is_over = self.island.run_on_leader("ending an epoch", lead)

@@ -36,16 +36,27 @@ class LightningAdapter(TrainerAdapter):
         return not self.trainer.training
 
     def attach(self, training: IslandTraining) -> None:
-        def on_batch_end(trainer: Any, *_: Any) -> None:
-            # Lightning counts its batches, and never reads a loader to its end.
-            if trainer.is_last_batch:
-                training.end_epoch()
+        trainer, end_epoch = self.trainer, self.trainer.fit_loop.on_advance_end
+
+        def stop_if_over() -> None:
             if training.is_over:
                 trainer.should_stop = True
                 trainer.fit_loop.min_epochs = trainer.fit_loop.epoch_loop.min_steps = None
 
-        # A checkpoint callback must come later, to save the global model.
-        self.trainer.callbacks.insert(0, self._callback(on_train_batch_end=on_batch_end))
+        def on_batch_end(*_: Any) -> None:
+            # Lightning counts its batches, and never reads a loader to its end.
+            if trainer.is_last_batch:
+                training.end_epoch(only_batches=True)
+            stop_if_over()
+
+        def end_epoch_and_round() -> None:
+            end_epoch()
+            training.end_epoch()
+            stop_if_over()
+
+        trainer.callbacks.insert(0, self._callback(on_train_batch_end=on_batch_end))
+        # No callback runs after the module's own `on_train_epoch_end`.
+        trainer.fit_loop.on_advance_end = end_epoch_and_round
 
     def _callback(self, **hooks: Any) -> Any:
         callback = sys.modules[self._module].Callback()
