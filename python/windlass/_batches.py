@@ -73,7 +73,7 @@ class StreamEpoch(Epoch):
             cursor.details["generators"] = _rewind_generators(source, saved.get("generators", []))
         self._batches = iter(iterate())
         if is_repeatable:
-            self._batches = _checking_first(self._batches, saved.get("first"), cursor.details)
+            self._batches = _checking_first(strategy, self._batches, saved.get("first"), cursor.details)
         self._filler: Any = _END
         # What `is_exhausted` has loaded.
         self._ahead: list[Any] = []
@@ -115,7 +115,9 @@ def _rewind_generators(source: Any, saved: list[tuple[str, Any]]) -> list[tuple[
     return list(zip(kinds, map(_own_generators.state_of, generators), strict=True))
 
 
-def _checking_first(batches: Iterator[Any], expected: int | None, details: dict[str, Any]) -> Iterator[Any]:
+def _checking_first(
+    strategy: Strategy, batches: Iterator[Any], expected: int | None, details: dict[str, Any]
+) -> Iterator[Any]:
     """Yields the batches. Records the checksum of the first, and warns if a restart has changed it."""
     for batch in batches:
         if "first" not in details:
@@ -123,11 +125,14 @@ def _checking_first(batches: Iterator[Any], expected: int | None, details: dict[
             with diagnostic():
                 details["first"] = _fingerprint.checksum(0, batch)
             if expected not in (None, details["first"]):
+                problem = "the stream begins with another batch than before the restart"
+                hint = "derive its order from the number of the epoch, and turn off persistent_workers"
+                if strategy.launcher.must_resume_exactly:
+                    strategy.connection.start_over(problem, hint)
                 warn(
                     "resumed-order",
-                    "the stream begins with another batch than before the restart, so the rest of this "
-                    "epoch may repeat some examples and miss others",
-                    hint="derive its order from the number of the epoch, and turn off persistent_workers",
+                    f"{problem}, so the rest of this epoch may repeat some examples and miss others",
+                    hint=hint,
                 )
         yield batch
 

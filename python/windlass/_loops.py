@@ -39,7 +39,7 @@ class _Range:
             yield from range(self._count)
             return
         strategy.prepare()
-        loop = strategy.progress.begin_loop(state, self._counts_steps)
+        loop = strategy.begin_loop(state, self._counts_steps, self._state)
         if strategy.progress.target is not None and loop.iteration < self._count:
             note("the loop resumes; the script's own variables start over, unless they are in state=")
         try:
@@ -54,7 +54,7 @@ class _Range:
                 if not strategy.is_finished:
                     strategy.end_iteration(loop)
         finally:
-            loop.is_running = False
+            strategy.end_loop(loop)
 
 
 def _check_state(value: Any) -> None:

@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
 from ._errors import if_script_joins, refused, warn
-from ._runtime import _agreement, _exit, _opacus, _partition
+from ._runtime import _agreement, _exit, _opacus, _partition, _unrestored
 from ._runtime._connection import Connection, ServerOptimizer, restarting
 from ._runtime._imports import after_import
-from ._runtime._launcher import Launcher, is_alone, launcher
+from ._runtime._launcher import Launcher, is_alone, launcher, on_append
 from ._state import _local_tensors, _model_file, _random, _study_names, _tree
 from ._state._evaluated_rows import EvaluatedRows, saved_rows
 from ._state._layout import Flat
@@ -310,7 +310,7 @@ def _update_rules(
         else {"by": "optimizer", **settings.get(name, {"rate": 1.0})}
         for name in variables.names
     ]
-    return [] if not variables.statistics and all(rule == rules[0] for rule in rules) else rules
+    return [] if not (variables.statistics or frozen) and all(rule == rules[0] for rule in rules) else rules
 
 
 def _serve_evaluations(
@@ -399,3 +399,4 @@ if not is_alone() and not _random.is_in_loader_process():
     _random.seed_unseeded_builtins()
     after_import("torch", lambda _: _random.seed_unseeded_torch())
     _opacus.install()
+    _unrestored.watch_appends(on_append)

@@ -43,8 +43,10 @@ def after_step(step, **fields):
     """
     global _has_paused
     directory = Path(os.environ["TRIAL_DIRECTORY"])
-    with (directory / f"steps-{windlass.rank()}.jsonl").open("a") as file:
-        file.write(json.dumps({"pid": os.getpid(), "step": int(step), **fields}) + "\n")
+    append(
+        directory / f"steps-{windlass.rank()}.jsonl",
+        json.dumps({"pid": os.getpid(), "step": int(step), **fields}),
+    )
     if os.environ.get("TRIAL_PAUSE") == f"{windlass.rank()}:{step}" and not (directory / "paused").exists():
         _has_paused = True
         (directory / "pid").write_text(str(os.getpid()))
@@ -54,6 +56,13 @@ def after_step(step, **fields):
     elif _has_paused:
         # A stop request takes effect at a later step, and these tiny steps could outrun it.
         time.sleep(0.25)
+
+
+def append(path, line):
+    """Appends a line to a file. Windlass would not restart a script that does this with `open`."""
+    file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+    os.write(file, f"{line}\n".encode())
+    os.close(file)
 
 
 def save(arrays):
@@ -104,7 +113,7 @@ class Trial:
         """Runs the script on two servers, and kills one of them."""
         launcher = self._start_until_paused(f"--servers 2 {flags}", step, rank, checkpoints)
         launcher.until(lambda: "--replicas" not in flags or len(self.events("replicated")) >= 2)
-        os.kill(_servers(launcher.pid)[server], signal.SIGKILL)
+        os.kill(servers_of(launcher.pid)[server], signal.SIGKILL)
         launcher.until(lambda: self.events(recovery))
         self._release()
         return launcher.finish()
@@ -178,7 +187,7 @@ class Trial:
         (self.directory / "released").touch()
 
 
-def _servers(launcher):
+def servers_of(launcher):
     """The process ids of a launcher's servers, oldest first."""
     servers = []
     for file in Path("/proc").glob("[0-9]*/stat"):

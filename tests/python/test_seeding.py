@@ -3,9 +3,11 @@
 import random
 import re
 import sys
+import tomllib
 
 import numpy as np
 import pytest
+from studies import reserve_address
 from workspace import requires
 
 from windlass._state._random import _has_long_seed
@@ -120,3 +122,72 @@ def test_a_flower_app_follows_the_seed_except_for_opacus(workspace):
     (workspace.path / "pyproject.toml").write_text(components)
     command = ["windlass", "flower", ".", "--clients", 2, "--workers", 1, "--seed", 5]
     assert_only_the_noise_differs(*(workspace.run(*command).stdout for _ in range(2)))
+
+
+DRAWS = """
+import json, random, numpy as np, windlass
+print("drew", random.random(), np.random.rand())
+windlass.train_clients(lambda *_: ([np.zeros(2)], 1, {}), [np.zeros(2)], clients=1, rounds=1)
+"""
+NOISY_STREAM = """
+import random, numpy as np, torch, windlass.torch
+SEEDING
+def draw(place):
+    print("drew", place, random.random(), np.random.rand(), torch.rand((), dtype=torch.float64).item())
+
+class Stream(torch.utils.data.IterableDataset):
+    def __iter__(self):
+        draw("in the stream")
+        yield torch.ones(1)
+
+draw("before joining")
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+for inputs in windlass.torch.join(model, optimizer, torch.utils.data.DataLoader(Stream())):
+    model(inputs).backward()
+    optimizer.step()
+"""
+
+
+def draws_in(output):
+    return re.findall(r"\S*\d\S*", " ".join(re.findall(r"^drew .*", output, re.M)))
+
+
+def test_a_run_without_a_seed_gets_a_random_one_that_repeats_it(workspace):
+    workspace.seed = None
+    first, second = (workspace.train(DRAWS, "--mode fedavg --workers 1", run=run) for run in "ab")
+    seed = tomllib.loads((workspace.path / "a/plan.toml").read_text())["seed"]
+    again = workspace.train(DRAWS, f"--mode fedavg --workers 1 --seed {seed}", run="c")
+    assert f"seed: {seed}\n" in first.stderr
+    assert draws_in(again.stdout) == draws_in(first.stdout) != draws_in(second.stdout)
+
+
+@pytest.mark.parametrize("has_shared_directory", [True, False])
+def test_all_nodes_get_the_same_random_seed(workspace, has_shared_directory):
+    workspace.seed, flags = None, ["--host", "127.0.0.1"]
+    if not has_shared_directory:
+        workspace.run(*"windlass identities --out ids --servers 2 --workers 2".split())
+        flags = ["--coordinator", reserve_address(workspace), "--identity", "ids"]
+    script = workspace.write(DRAWS.replace("clients=1", "clients=2"))
+    runs = ["run", "run" if has_shared_directory else "other/run"]
+    flags += ["--mode", "fedavg", "--workers", 2, "--", *script]
+    nodes = [
+        workspace.start("windlass", "join", runs[n], *flags, env={"WINDLASS_RANK": str(n)}) for n in (0, 1)
+    ]
+    for node in nodes:
+        node.finish()
+    assert draws_in(workspace.log(0)) == draws_in(workspace.log(1, runs[1])) != []
+    assert tomllib.loads((workspace.path / "run/plan.toml").read_text())["seed"] != 1
+
+
+@requires("torch")
+@pytest.mark.ci
+@pytest.mark.parametrize("is_seeded", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_the_random_numbers_of_a_site_follow_only_from_its_own_seed(study, is_seeded):
+    seeding = "n = int(os.environ.get('SECRET', 0)); random.seed(n); np.random.seed(n); torch.manual_seed(n)"
+    command = study.workspace.write(NOISY_STREAM.replace("SEEDING", f"import os; {seeding}" * is_seeded))
+    study.serve(f"{study.describe(*command)} --sites 2 --rounds 1")
+    study.invite("a", "b")
+    sites = [study.join(name, "--", *command, env={"SECRET": str(n)}) for n, name in enumerate("ab")]
+    draws = [draw for site in sites for draw in draws_in(site.finish().stdout)]
+    assert len(set(draws)) == len(draws) == 12

@@ -85,6 +85,8 @@ class Workspace(contextlib.ExitStack):
         super().__init__()
         self.path = path
         self._started = 0
+        # The `--seed` of new runs, so that a test gets the same result every time. None leaves it random.
+        self.seed: int | None = 1
 
     def write(self, source: str, name: str = "script.py") -> list[str]:
         """Writes a Python script, and returns the command that runs it."""
@@ -95,9 +97,19 @@ class Workspace(contextlib.ExitStack):
         """Starts a command in the background."""
         self._started += 1
         logs = self.path / f"process-{self._started}"
-        process = Process([str(word) for word in command], self.path, logs, env or {})
+        process = Process(self._seeded([str(word) for word in command]), self.path, logs, env or {})
         self.callback(process.stop)
         return process
+
+    def _seeded(self, command: list[str]) -> list[str]:
+        flags = command[: command.index("--")] if "--" in command else command
+        trains_script = (
+            command[1:2] == ["flower"] or command[1:2] in (["train"], ["join"]) and "--" in command
+        )
+        is_new = {"--seed", "--resume", "--plan"}.isdisjoint(flags)
+        if Path(command[0]).name == "windlass" and trains_script and is_new and self.seed is not None:
+            return [*flags, "--seed", str(self.seed), *command[len(flags) :]]
+        return command
 
     def run(
         self, *command: object, code: int | None = 0, env: Environment | None = None

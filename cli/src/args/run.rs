@@ -77,9 +77,12 @@ pub(crate) struct TrainFlags {
     #[arg(long, value_name = "VALUE", value_parser = values::target, allow_negative_numbers = true,
           help_heading = "Run")]
     pub(crate) target: Option<f64>,
-    /// How many times to restart each worker that dies, and each server if the run can recover
-    #[arg(long, value_name = "N", default_value_t = 2, help_heading = "Run")]
-    pub(crate) restarts: u32,
+    /// How many times to restart each worker that dies, and each server if the run can recover [default: 2]
+    ///
+    /// Without this flag, a script's run stops if a restart would change its result. With it, the script continues
+    /// from the checkpoint in any case, as it does with --resume.
+    #[arg(long, value_name = "N", help_heading = "Run")]
+    pub(crate) restarts: Option<u32>,
     /// How long each process tries to reach the coordinator
     #[arg(long, alias = "connect-deadline", value_name = "TIME", default_value = "10s",
           value_parser = duration::parse_timeout, help_heading = "Run")]

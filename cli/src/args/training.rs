@@ -219,8 +219,8 @@ pub(crate) struct OptimizationFlags {
     /// Fraction of the run over which the learning rate rises to its peak [default: 0.03; federated: 0]
     #[arg(long, alias = "warm-up", allow_negative_numbers = true, value_name = "FRACTION")]
     pub(crate) warmup: Option<f64>,
-    /// Random seed
-    #[arg(long, value_name = "N", default_value_t = 1)]
+    /// Random seed [default: 1; for a script, random except in `compare` and `serve`]
+    #[arg(long, value_name = "N", default_value_t = 1, hide_default_value = true)]
     pub(crate) seed: u64,
     /// Examples between evaluations, or rounds in fedavg [default: one epoch; one round]
     ///

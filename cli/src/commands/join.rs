@@ -58,6 +58,9 @@ pub(super) async fn run(flags: &JoinFlags, given: Given, started: SystemTime) ->
             "{run} is complete\nTo join a new run of this name, remove that directory on every node.\n"
         ));
     }
+    if config.has_random_seed() {
+        config = config.with_random_seed(node.common_entropy()?);
+    }
     config.nodes = interrupts.race(registration::register(&config, run, &node)).await??;
     let options =
         LaunchOptions { node: Some(node.clone()), ..LaunchOptions::from_flags(&flags.train, started) };

@@ -45,7 +45,7 @@ pub(super) async fn run(
         }
     };
     config.nodes = cluster.iter().flat_map(|cluster| cluster.nodes()).collect();
-    let config = config.with_init_from(flags.init_from.clone());
+    let config = config.with_init_from(flags.init_from.clone()).with_random_seed(None);
     let options = LaunchOptions { cluster, ..LaunchOptions::from_flags(flags, started) };
     launch(&config, start, options, flags.dashboard, &mut Interrupts::listen()?).await
 }
@@ -65,7 +65,9 @@ pub(super) async fn launch(
     let (has_target, unstored) = (options.target.is_some(), options.unstored_arguments());
     let run = launcher::prepare(config, start, options, interrupts).await?;
     let (plan, directory) = (run.planned.plan.clone(), run.directory.clone());
-    for line in describe_strategy(&plan).into_iter().chain(privacy::describe(&plan)).filter(|_| !is_quiet) {
+    let seed = config.has_random_seed().then(|| format!("seed: {}", plan.seed));
+    let description = describe_strategy(&plan).into_iter().chain(seed).chain(privacy::describe(&plan));
+    for line in description.filter(|_| !is_quiet) {
         remark(&line);
     }
     if with_dashboard {
@@ -105,7 +107,7 @@ pub(super) async fn launch(
     let elapsed = time(started.elapsed().unwrap_or_default().as_secs_f64());
     let repeat = match config.workload.script() {
         // A plan does not contain a script's initial parameters.
-        Some(_) => is_repeatable.then(shell::own_command_line),
+        Some(_) => is_repeatable.then(|| launcher::new_run_command(config, &plan)),
         // Nor does it record how a resumed run began.
         None => (!is_resumed).then(|| repeat_from_plan(config, &directory, &unstored)),
     };

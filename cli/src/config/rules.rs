@@ -138,7 +138,7 @@ pub(super) const RULES: &[Rule] = &[
     rule("weight-decay",       ServerOptimizer, ANY,       Keeps(|c, p| c.settings.optimization.weight_decay.is_none_or(|decay| { p.optimizer }.weight_decay_mut().copied() == Some(decay)))),
     rule("schedule",           ServerOptimizer, ANY,       Changes),
     rule("warmup",             ServerOptimizer, ANY,       Changes),
-    rule("seed",               All,             ANY,       Keeps(|c, p| c.settings.optimization.seed == p.seed)),
+    rule("seed",               All,             ANY,       Keeps(|c, p| c.has_random_seed() || c.settings.optimization.seed == p.seed)),
     rule("evaluate-every",     All,             ANY,       Keeps(|c, p| c.settings.optimization.evaluate_every.is_none_or(|n| n == p.training.evaluate_every))),
     rule("metric",             All,             ANY,       Keeps(|c, p| c.settings.optimization.metric.as_ref().is_none_or(|metric| *metric == p.ranking_metric()))),
     rule("push-codec",         All,             ANY,       Keeps(|c, p| c.settings.compression.push_codec == p.codecs.push)),

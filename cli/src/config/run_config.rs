@@ -1,6 +1,7 @@
 //! Holds the resolved settings of one run.
 
 use std::ffi::{OsStr, OsString};
+use std::hash::{BuildHasher, RandomState};
 use std::path::{Path, PathBuf};
 
 use windlass_common::codec::Codec;
@@ -25,6 +26,8 @@ pub(super) const LR_FACTOR_MAX: u32 = 4;
 pub(super) const DEFAULT_MODEL: &str = "2nn";
 /// The number of clients of a Flower app, unless `--clients` is given.
 const FLOWER_CLIENTS: u32 = 10;
+/// A random seed is below this, so that it fits in an int32 even after a script has added its rank.
+const RANDOM_SEEDS: u64 = 1 << 30;
 
 /// What the workers of a run execute.
 #[derive(Clone, Debug, PartialEq)]
@@ -205,6 +208,25 @@ impl RunConfig {
     /// Starts the run from the parameters of this model.
     pub(crate) fn with_init_from(self, init_from: Option<PathBuf>) -> Self {
         Self { init_from, ..self }
+    }
+
+    /// Whether the command has `--resume`.
+    pub(crate) fn is_resumed(&self) -> bool {
+        self.given.has("resume")
+    }
+
+    /// Whether the run trains a script, and the user has not chosen its seed.
+    pub(crate) fn has_random_seed(&self) -> bool {
+        self.workload.script().is_some() && !self.given.has("seed") && self.stored_plan.is_none()
+    }
+
+    /// Derives such a seed from `entropy`, or else from the operating system's. A resumed run retains its own.
+    pub(crate) fn with_random_seed(mut self, entropy: Option<u64>) -> Self {
+        if self.has_random_seed() {
+            let entropy = entropy.unwrap_or_else(|| RandomState::new().hash_one(()));
+            self.settings.optimization.seed = entropy % RANDOM_SEEDS;
+        }
+        self
     }
 
     /// Puts the shards on this many nodes without a worker, or beside the workers if it is 0.

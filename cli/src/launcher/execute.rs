@@ -13,20 +13,17 @@ use windlass_process::CpuTicks;
 use windlass_transport::Identity;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::finish;
 use super::identities::{Identities, roles};
-use super::options::LaunchOptions;
 use super::prepare::PreparedRun;
 use super::processes::Processes;
 use super::rendezvous::NodeSpec;
 use super::signals::Interrupts;
-use super::supervisor::{RunOutcome, Supervisor, until};
-use crate::config::{RunConfig, lower_lr_flag};
+use super::supervisor::{Supervisor, until};
+use super::{finish, next_commands};
 use crate::error::{Failure, Outcome};
 use crate::evaluation::evaluator::{EvalBackend, EvalTiming};
 use crate::evaluation::family::OnAllCores;
 use crate::hosts::{Hardware, note_small_buffers};
-use crate::ui::shell;
 
 impl PreparedRun {
     /// Trains, evaluates the final model, and completes `summary.json`.
@@ -101,7 +98,7 @@ impl PreparedRun {
         if let Err(failure) = result {
             let mut failure = finish::record_failure(failure, plan, &directory, &outcome, measured, &options);
             failure.hint =
-                resume_hint(&failure, &config, plan, &directory, &outcome, &options).or(failure.hint);
+                next_commands::hint(&failure, &config, plan, &directory, &outcome, &options).or(failure.hint);
             return Err(failure);
         }
         let is_script = config.workload.script().is_some();
@@ -141,43 +138,4 @@ fn all_processes(plan: &Plan) -> Outcome<(NodeSpec, Identity)> {
         model_copy: None,
     };
     Ok((spec, observer))
-}
-
-/// How to resume a run, unless it would fail in the same way.
-fn resume_hint(
-    failure: &Failure,
-    config: &RunConfig,
-    plan: &Plan,
-    directory: &Path,
-    outcome: &RunOutcome,
-    options: &LaunchOptions,
-) -> Option<String> {
-    if options.is_compared {
-        return Some("run the same command again to reuse the finished runs".to_owned());
-    }
-    if plan.clients.driven_by_app {
-        return None;
-    }
-    let is_joined = options.node.is_some();
-    let mut unstored = options.unstored_arguments();
-    if failure.kind == Some(FailureKind::CannotOverlap) {
-        unstored = unstored.replacen(" --overlap", "", 1);
-    }
-    let (run, arguments) = (shell::path(directory), unstored + &config.code_arguments());
-    if failure.kind == Some(FailureKind::Diverged) {
-        // A script sets its own learning rate.
-        let can_lower = !is_joined && config.workload.script().is_none();
-        return can_lower.then(|| {
-            format!("resume with: windlass train --resume {run} {}{arguments}", lower_lr_flag(plan))
-        });
-    }
-    let caveat = if plan.is_process_group() {
-        "the script starts over unless it loads its own checkpoint; "
-    } else {
-        ""
-    };
-    outcome.can_resume.then(|| match is_joined {
-        true => format!("{caveat}to resume, run the same command again on every node"),
-        false => format!("{caveat}resume with: windlass train --resume {run}{arguments}"),
-    })
 }

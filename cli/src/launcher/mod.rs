@@ -16,6 +16,7 @@ mod json_lines;
 pub(crate) mod limit;
 mod memory_check;
 pub(crate) mod model_history;
+mod next_commands;
 mod options;
 mod piped_data;
 mod prepare;
@@ -30,6 +31,7 @@ mod supervisor;
 
 pub(crate) use follower::follow;
 pub(crate) use json_lines::print_summary_line;
+pub(crate) use next_commands::new_run_command;
 pub(crate) use options::{LaunchOptions, Start};
 pub(crate) use prepare::{check_target_range, prepare};
 pub(crate) use supervisor::or_never;

@@ -10,6 +10,9 @@ use crate::config::Planned;
 use crate::evaluation::evaluator::EvalTiming;
 use crate::hosts::Cluster;
 
+/// How many times each process may be restarted, unless `--restarts` is given.
+const DEFAULT_RESTARTS: u32 = 2;
+
 /// Where a run starts from.
 #[derive(Debug)]
 pub(crate) enum Start {
@@ -27,6 +30,8 @@ pub(crate) struct LaunchOptions {
     pub(crate) checkpoints: Option<String>,
     /// How many times each process may be restarted.
     pub(crate) restarts: u32,
+    /// Whether a script's run must stop rather than recover with another result.
+    pub(crate) recovers_exactly: bool,
     /// The number of processes of a script in each worker, if they form a process group.
     pub(crate) nproc_per_worker: Option<u32>,
     pub(crate) overlap: OverlapRequest,
@@ -70,7 +75,8 @@ impl LaunchOptions {
     pub(crate) fn from_flags(flags: &TrainFlags, started: SystemTime) -> Self {
         Self {
             checkpoints: flags.checkpoints.clone(),
-            restarts: flags.restarts,
+            restarts: flags.restarts.unwrap_or(DEFAULT_RESTARTS),
+            recovers_exactly: flags.restarts.is_none(),
             nproc_per_worker: flags.source.training.cluster.processes.nproc_per_worker,
             overlap: if flags.source.training.compression.overlap {
                 OverlapRequest::Required

@@ -203,7 +203,7 @@ impl Processes {
     pub(super) fn restart(&mut self, exited: &Exited) -> Outcome<Option<String>> {
         let Some(count) = self.restarts.count(exited.role) else { return Ok(None) };
         if let Role::Worker(_) = exited.role {
-            self.start(exited.role)?;
+            self.start(exited.role).map_err(|failure| failure.with_details(vec![exited.message()]))?;
         } else {
             // The run rolls back to a checkpoint, so it also needs the workers that had finished or been given up.
             let workers = self.roles().into_iter().filter(|role| matches!(role, Role::Worker(_)));

@@ -19,11 +19,19 @@ pub(super) struct Restarts {
     pending: BTreeMap<Role, Instant>,
     /// Whether a script has been restarted at its own request, which the limit does not apply to.
     pub(super) has_uncounted: bool,
+    /// Whether a process of the run has been killed, whether or not it was restarted.
+    pub(super) has_lost_process: bool,
 }
 
 impl Restarts {
     pub(super) fn new(max: u32) -> Self {
-        Self { max, counts: BTreeMap::new(), pending: BTreeMap::new(), has_uncounted: false }
+        Self {
+            max,
+            counts: BTreeMap::new(),
+            pending: BTreeMap::new(),
+            has_uncounted: false,
+            has_lost_process: false,
+        }
     }
 
     /// Counts one more restart of a process and returns its number; `None` if the limit is reached.

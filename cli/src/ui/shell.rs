@@ -1,6 +1,7 @@
 //! Quotes arguments for commands that users copy into a shell.
 
 use std::borrow::Cow;
+use std::ffi::OsString;
 use std::path::Path;
 
 /// Quotes an argument if necessary. Control characters could manipulate the terminal, so they are escaped with the
@@ -27,9 +28,13 @@ pub(crate) fn path(path: &Path) -> String {
 
 /// The command line of this process, without the directory of the executable.
 pub(crate) fn own_command_line() -> String {
-    std::env::args_os()
-        .skip(1)
-        .fold("windlass".to_owned(), |line, argument| format!("{line} {}", path(argument.as_ref())))
+    command_line(std::env::args_os().skip(1))
+}
+
+/// The command line of `windlass` with these arguments.
+pub(crate) fn command_line(arguments: impl IntoIterator<Item = OsString>) -> String {
+    let words = arguments.into_iter();
+    words.fold("windlass".to_owned(), |line, argument| format!("{line} {}", path(argument.as_ref())))
 }
 
 #[cfg(test)]

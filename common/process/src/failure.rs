@@ -79,7 +79,7 @@ impl Failure {
             let _ = writeln!(text, "    {line}");
         }
         for hint in open_files_hint(&self.error).iter().chain(&self.hint) {
-            let _ = writeln!(text, "hint: {}", hint.replace(char::is_control, "\u{fffd}"));
+            let _ = writeln!(text, "hint: {}", with_hint_lines(&hint.replace(char::is_control, "\u{fffd}")));
         }
         text
     }

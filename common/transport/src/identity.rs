@@ -222,6 +222,11 @@ impl Identity {
         self.role
     }
 
+    /// The certificate of the CA, in DER. All identities of a run have the same one.
+    pub fn authority_der(&self) -> &[u8] {
+        &self.authority
+    }
+
     /// The whole identity as one PEM text: certificate, private key, CA certificate. The text is a secret.
     pub fn to_pem(&self) -> &str {
         &self.pem

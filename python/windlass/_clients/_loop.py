@@ -141,6 +141,7 @@ class ClientLoop:
                     continue
                 if update := self._finite_update(train, client, round_):
                     delta, weight, loss, work = update
+                    self._link.report_obstacle("its clients would start again from their first round")
                     step = run.push_pull([delta], weight, loss, self._values, client, work=work)
                 else:
                     step = run.pull(self._values)

@@ -98,10 +98,9 @@ class SiteStates:
     def load(self, round_: int) -> State:
         versions = self._files.versions(0)
         if 0 < round_ <= min(versions, default=0) and versions[0] > round_ + _SITE_ROUNDS:
-            warn(
-                "lost-client-state",
+            raise refused(
                 f"the study has returned to round {round_}, for which this site no longer has a state",
-                hint="if the algorithm depends on it, ask the organizer for another run",
+                hint=f"ask the organizer for another run, or remove {self._files.directory}",
             )
         self.undo(round_)
         return self._files.read(0, before=round_)

@@ -82,8 +82,13 @@ class Hello:
     features: list[str]
     # Whether this worker has a launcher of its own, under `windlass join`.
     is_node: bool
-    # Whether the servers' optimizer has weight decay.
-    has_weight_decay: bool
+    # Whether a restart that the user has not asked for must leave the result unchanged.
+    recovers_exactly: bool
+
+    @property
+    def must_resume_exactly(self) -> bool:
+        """Whether this process comes from such a restart."""
+        return self.recovers_exactly and self.restarts > 0 and not self.starts_over
 
     @property
     def is_federated(self) -> bool:

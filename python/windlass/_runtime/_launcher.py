@@ -76,6 +76,7 @@ class Launcher(Hello):
         self.client: Client | None = None
         # Whether this worker trains on data that the other members of its run must not learn about.
         self.is_private = self.is_site
+        self._has_obstacle = False
 
     @property
     def is_gone(self) -> bool:
@@ -122,6 +123,19 @@ class Launcher(Hello):
             with contextlib.suppress(OSError):
                 return self._write({"warning": text})
         print(f"warning: {text}", file=sys.stderr)
+
+    def report_obstacle(self, reason: str) -> None:
+        """Has the launcher stop the run if this worker is lost, because a restart would change the result."""
+        if self.recovers_exactly and not self._has_obstacle and os.getpid() == self._process:
+            self._has_obstacle = True
+            with self._writing, contextlib.suppress(OSError, WindlassError):
+                self._write({"obstacle": reason})
+                self._read()
+
+    def stop_run(self, reason: str) -> NoReturn:
+        """Has the launcher stop the run now, for such a reason. This requires `recovers_exactly`."""
+        self.report_obstacle(reason)
+        self.restart()
 
     def restart(self, start_over: bool = False) -> NoReturn:
         """Has the launcher start this script again. With `start_over`, it will then skip no work."""
@@ -218,10 +232,17 @@ class Launcher(Hello):
             if not self.is_site:
                 raise
             exit_after_study()
+        if client.seed() != self.seed:
+            raise refused(
+                f"this node has the seed {self.seed}, but the run has {client.seed()}",
+                hint=f"pass `--seed {client.seed()}` on every node",
+            )
         self.client, self.is_private = client, self.is_site or self.is_node and client.is_federation()
         if self.is_private:
             _random.make_unseeded_secret()
         _exit.install_hooks()
+        if _appended_file is not None:
+            on_append(_appended_file)
         return client
 
 
@@ -276,6 +297,15 @@ class WorkerInfo(NamedTuple):
 
 
 _connection: Launcher | None = None
+_appended_file: str | None = None
+
+
+def on_append(file: str) -> None:
+    """Records that the script appends to a file, which would get some of its lines twice after a restart."""
+    global _appended_file
+    _appended_file = file
+    if _connection is not None and _connection.client is not None:
+        _connection.report_obstacle(f"the script appends to {file}, which would get some lines twice")
 
 
 def launcher() -> Launcher | None:
@@ -384,7 +414,8 @@ def seed() -> int:
     """Returns the run's seed, which is the same on every worker.
 
     Returns:
-        The value of `--seed`, or 1 without the launcher.
+        The value of `--seed`, or else the random seed in the run's plan. It is 1 without the launcher. The
+        organizer of a study knows it, so never derive a site's noise from it.
 
     Raises:
         WindlassError: If the launcher that started the script has exited.

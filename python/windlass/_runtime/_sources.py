@@ -44,8 +44,7 @@ def user_modules() -> dict[str, str]:
     return {
         path: name
         for path, name in sorted(names.items())
-        if not path.startswith(libraries)
-        and {"site-packages", "dist-packages"}.isdisjoint(path.split(os.sep))
+        if is_user_file(path)
         # A path must fit on one line of UTF-8, and some modules have a made-up __file__.
         and path.isprintable()
         and os.path.isfile(path)

@@ -121,6 +121,12 @@ class Progress:
         """Whether the script is iterating over a training loader."""
         return bool(self._cursors)
 
+    @property
+    def is_in_bare_epoch(self) -> bool:
+        """Whether the script is in the body of `windlass.epochs`, but not in a loop over its loader."""
+        loop = self.loop
+        return loop is not None and not loop.counts_steps and loop.is_broken and self._latest is None
+
     def position(self, place: Place) -> Position:
         """Returns the current position, which is at this kind of place."""
         loop, cursor = self.loop, self._latest

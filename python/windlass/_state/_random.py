@@ -17,11 +17,10 @@ from typing import Any, cast
 import numpy as np
 from numpy.typing import NDArray
 
-from .._errors import note
 from . import _tree
 from ._devices import initialized_gpus
 
-# The launcher passes the run's seed in this variable.
+# The launcher passes the run's seed in this variable, except to a site.
 _SEED_VARIABLE = "WINDLASS_SEED"
 # The first word of a Mersenne Twister that has not drawn, unless `np.random.seed` has given it a number.
 _UNDRAWN = 1 << 31
@@ -34,23 +33,31 @@ _secret: set[str] = set()
 _default_torch_seeds: set[int] = set()
 # The seed that PyTorch would have now, if the script had imported it earlier.
 _late_torch_seed: int | None = None
+# The state of `random` when Windlass was imported, unless the script had seeded it.
+_unseeded_python_key: tuple[int, ...] | None = None
 # Turns seeds into states for NumPy. Creating a generator takes ten times as long as seeding one.
 _numpy_seeder = np.random.RandomState(0)
 
 
+def has_run_seed() -> bool:
+    """Whether unseeded generators get the run's seed. Those of a site never do."""
+    return _SEED_VARIABLE in os.environ
+
+
 def seed_unseeded_builtins() -> None:
     """Gives NumPy and `random` the run's seed, unless the script has chosen one before importing Windlass."""
-    if _SEED_VARIABLE not in os.environ:
-        return
+    global _unseeded_python_key
     numpy_state: Any = np.random.get_state()
-    if is_numpy_unseeded := numpy_state[1][0] == _UNDRAWN:
+    if (is_numpy_unseeded := numpy_state[1][0] == _UNDRAWN) and has_run_seed():
         # This generator has a `seed_seq` until the script calls `np.random.seed`.
         np.random.set_bit_generator(np.random.MT19937())
         _seed(_common_seed(), ["numpy"])
     words = np.array(random.getstate()[1][:-1], np.uint32)
     # Once `random` has drawn, its state no longer reveals its seed, so it follows the other two.
     if _has_long_seed(words) if words[0] == _UNDRAWN else is_numpy_unseeded and not is_torch_seeded():
-        _seed(_common_seed(), ["python"])
+        if has_run_seed():
+            _seed(_common_seed(), ["python"])
+        _unseeded_python_key = random.getstate()[1][:-1]
 
 
 def _has_long_seed(words: NDArray[np.uint32]) -> bool:
@@ -70,7 +77,7 @@ def _has_long_seed(words: NDArray[np.uint32]) -> bool:
 
 def seed_unseeded_torch() -> None:
     """Gives PyTorch the run's seed, unless the script has already chosen one."""
-    if _SEED_VARIABLE in os.environ and _torch_seed() >= 1 << 32:
+    if has_run_seed() and _torch_seed() >= 1 << 32:
         _seed(_common_seed() if _late_torch_seed is None else _late_torch_seed, {"torch"} - _secret)
 
 
@@ -99,8 +106,7 @@ def unseeded() -> set[str]:
     names = set() if is_torch_seeded() else {"torch"}
     if np.random.get_bit_generator().seed_seq is not None:
         names.add("numpy")
-    first_key = random.Random(_common_seed()).getstate()[1][:-1]
-    if _leads_to(first_key, random.getstate()[1][:-1]):
+    if _unseeded_python_key is not None and _leads_to(_unseeded_python_key, random.getstate()[1][:-1]):
         names.add("python")
     return names
 
@@ -165,20 +171,16 @@ def diverge(rank: int) -> None:
 
 def diverge_unseeded(rank: int) -> None:
     """Gives this rank its own seed for each generator that the script has not seeded, as torchrun would."""
-    if rank and _SEED_VARIABLE in os.environ:
+    if rank and has_run_seed():
         _seed(derive(_common_seed(), rank), unseeded() - _secret)
 
 
 def make_unseeded_secret() -> None:
     """Makes every generator secret that the script has not seeded."""
     names = unseeded()
-    if names - _secret:
-        note(
-            "unseeded random numbers are secret from here on; those that the script drew before it joined "
-            "follow from the run's seed, so draw any earlier noise from np.random.default_rng()"
-        )
     # `random` looks seeded after many draws, but a script that seeds it usually seeds another one too.
-    make_secret(_GENERATORS if names >= {"numpy", "torch"} else names)
+    names = set(_GENERATORS) if names >= {"numpy", "torch"} else names
+    make_secret(names, keeps_seed=not has_run_seed())
 
 
 def make_secret(names: Collection[str], keeps_seed: bool = False) -> None:

@@ -7,9 +7,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from .._errors import if_script_joins, note, refused, warn
+from .._errors import diagnostic, if_script_joins, note, refused, warn
 from .._runtime import _agreement
 from .._runtime._connection import Connection
+from .._runtime._unrestored import LoopVariables
 from .._state import _model_file, _random, _tree
 from .._state._layout import Flat, FlatLayout
 from .._state._measures import is_finite
@@ -70,6 +71,7 @@ class Strategy(abc.ABC):
         # The checksums of the untrained variables in this worker's last publication.
         self._published: dict[str, str] = {}
         self._milestones: Milestones | None = None
+        self._loop_variables: LoopVariables | None = None
 
     @classmethod  # noqa: B027, optional
     def load_restart_point(cls, connection: Connection, starting_digest: str, resume: bool) -> None:
@@ -148,6 +150,8 @@ class Strategy(abc.ABC):
             return
         self.progress.steps += 1
         self._own_steps += 1
+        if self.progress.loop is None and self.connection.unrestored is None:
+            self.connection.unrestored = "the script does not loop over windlass.epochs() or windlass.steps()"
         self._after_step(examples, loss)
         if self.progress.steps in _agreement.STEPS and not self.connection.has_left:
             _agreement.compare(self.launcher)
@@ -171,6 +175,30 @@ class Strategy(abc.ABC):
 
     def refresh_saved_state(self) -> None:  # noqa: B027, optional
         """Call this after a step within which `end_epoch` was called, once the schedulers have stepped."""
+
+    def begin_loop(self, state: list[Any], counts_steps: bool, saved: Sequence[Any]) -> Loop:
+        """Returns a loop that resumes after a restart. `saved` are the script's objects within `state`."""
+        loop = self.progress.begin_loop(state, counts_steps)
+        if self.launcher.recovers_exactly:
+            with diagnostic():
+                self._loop_variables = LoopVariables(saved)
+        return loop
+
+    def end_loop(self, loop: Loop) -> None:
+        """Called when the script has left such a loop."""
+        self.find_unrestored()
+        loop.is_running = False
+        if self._loop_variables is not None:
+            self._loop_variables.close()
+            self._loop_variables = None
+
+    def find_unrestored(self) -> str | None:
+        """Returns what the script would lack if a restart skipped its work so far."""
+        loop = self.progress.loop
+        if self.connection.unrestored is None and self._loop_variables is not None and loop is not None:
+            with diagnostic():
+                self.connection.unrestored = self._loop_variables.problem(loop.iteration)
+        return self.connection.unrestored
 
     def begin_iteration(self, loop: Loop) -> None:
         """Called before a `windlass.epochs` or `windlass.steps` loop yields."""
@@ -228,7 +256,7 @@ class Strategy(abc.ABC):
 
     def finish_after_script(self) -> None:
         """Like `finish`, for a script that has ended without calling that."""
-        may_lag = self.launcher.size > 1 or self.launcher.syncs_in_background
+        may_lag = self.launcher.size > 1 or self.launcher.syncs_in_background or self.launcher.is_site
         may_differ = self.launcher.rank == 0 and may_lag and not self.averages
         before = self._model_checksums() if may_differ else None
         self.finish()

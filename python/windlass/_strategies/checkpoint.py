@@ -24,7 +24,9 @@ def load(connection: Connection, starting_digest: str, resume: bool) -> None:
     """Reads the servers' state, and agrees with the other workers on whether the script skips to it."""
     launcher = connection.launcher
     saved = _tree.loads(connection.client.fetch(None, with_state=True))
-    own_start = launcher.starts_over, starting_digest, _devices.hardware()
+    # An uninterrupted run is what a script gets if it starts over.
+    unrestored = saved.get("unrestored") if launcher.must_resume_exactly else None
+    own_start = launcher.starts_over or unrestored is not None, starting_digest, _devices.hardware()
     found = Peers(connection).gather(own_start, "joining the run")
     _, digest, hardware = found[0]
     has_moved = saved.get("hardware", hardware) != hardware
@@ -41,12 +43,15 @@ def load(connection: Connection, starting_digest: str, resume: bool) -> None:
     if not resume or shows_own_checkpoint(saved["digests"][0] != digest, has_moved):
         note(_OWN_CHECKPOINT)
     elif saved["position"] is None or any(starts_over for starts_over, *_ in found.values()):
-        if saved["position"] is None:
+        if saved["position"] is None or unrestored is not None:
+            reason = unrestored or "the checkpoint does not say where in the script it was taken"
+            if launcher.must_resume_exactly and saved.get("has_noise"):
+                launcher.stop_run(f"{reason}, and starting over would spend its privacy budget again")
             warn(
                 "starts-over",
-                "the checkpoint does not say where in the script it was taken, so training starts again from "
-                "its first step",
-                hint="to continue from the checkpoint, loop over windlass.epochs() or windlass.steps()",
+                f"{reason}, so training starts again from its first step",
+                hint="to continue from the checkpoint, loop over windlass.epochs() or windlass.steps(), and "
+                "keep the variables that the loop changes in state=",
             )
         connection.restart_point["repeats"] = saved["reached"]
     else:
@@ -158,6 +163,7 @@ class Checkpoints:
             "random": _random.capture(),
             "replica": self._replica.own_state(),
             "residuals": self._connection.client.residuals(),
+            "unrestored": self._strategy.find_unrestored(),
         }
         workers = self._peers.gather(own, "sending its state for a checkpoint", receiver=0)
         if self._peers.is_leader:
@@ -178,6 +184,8 @@ class Checkpoints:
             "progress": progress,
             "history": connection.history,
             "workers": workers,
+            "unrestored": next(filter(None, (worker["unrestored"] for worker in workers)), None),
+            "has_noise": _random.has_secrets(),
             "fits": fits,
             "shared": None,
         }

@@ -73,6 +73,8 @@ class Pushing(Strategy):
         has_moved = own.get("hardware", hardware) != hardware
         has_own_checkpoint = not resume or shows_own_checkpoint(digest != starting_digest, has_moved)
         if own and has_own_checkpoint:
+            if connection.launcher.must_resume_exactly:
+                connection.launcher.stop_run("the script would repeat the steps since its own checkpoint")
             note(
                 "the script has loaded its own checkpoint, so no work is skipped; it gets the run's "
                 "parameters"
@@ -210,6 +212,8 @@ class Pushing(Strategy):
 
     def _head_for(self, position: Position, snapshot: dict[str, Any]) -> None:
         position, rewinds = self._match_snapshot(position, snapshot)
+        if self.launcher.must_resume_exactly and not self._resumes_exactly(position, snapshot):
+            self.launcher.stop_run("the script's state after its last push was not saved")
         if not self.replica.skips_batches:
             # The script begins with its first epoch again, but with the saved optimizer and schedule.
             position = self.progress.position(Place.BATCH)._replace(steps=position.steps)
@@ -242,6 +246,19 @@ class Pushing(Strategy):
         if not self.replica.skips_batches:
             self.progress.arrive()
 
+    def _resumes_exactly(self, position: Position, snapshot: dict[str, Any]) -> bool:
+        """Whether the script takes the same steps from here, and in lockstep gets the same result too."""
+        if not self.replica.skips_batches:
+            return False
+        if position.steps <= (Position(*snapshot["position"]).steps if snapshot else 0):
+            return True
+        # The worker was lost after its push, and before it saved the state that goes with that.
+        if self.launcher.is_federated and not self.launcher.takes_local_steps:
+            return False
+        if self.launcher.is_lockstep and self.connection.share == "updates":
+            return snapshot.get("shared") is None and not _has_objects(snapshot)
+        return True
+
     def _model_digest(self) -> str:
         return _tree.digest(self.replica.read_each(self.variables.names))
 
@@ -254,8 +271,8 @@ class Pushing(Strategy):
             # A snapshot from after the push may include the end of the epoch, which must not be repeated.
             return later, False
         # The run resumes from a checkpoint that is older than the snapshot.
-        has_objects = any(_tree.loads(snapshot["progress"])["objects"])
-        if not has_objects and self.replica.can_rewind(snapshot["shared"], replays_epochs=not position.loops):
+        replays_epochs = not position.loops
+        if not _has_objects(snapshot) and self.replica.can_rewind(snapshot["shared"], replays_epochs):
             return position, True
         warn(
             "skipped-steps",
@@ -451,6 +468,8 @@ class Pushing(Strategy):
     def _record_step(self, step: int | None) -> None:
         _exit.failure = None
         if step is not None and step < self.step and not self.launcher.is_site:
+            if self.launcher.recovers_exactly:
+                self.launcher.stop_run("the run has rolled back, and the script would not repeat its steps")
             warn(
                 "skipped-steps",
                 "the run has rolled back to a checkpoint, and the script does not repeat the steps that it "
@@ -477,6 +496,8 @@ class Pushing(Strategy):
         follows_step, self._steps_at_safe_point = now.steps != self._steps_at_safe_point, now.steps
         if self.progress.target is not None or self.is_over or self._pushed_position.steps != now.steps:
             return
+        if now.steps:
+            self._report_unrestored()
         if self.client.is_ending():
             # A snapshot that is newer than the final checkpoint could make the resumed script skip steps.
             return
@@ -594,3 +615,8 @@ class Pushing(Strategy):
                 hint="load model.safetensors from the run directory",
             )
         self._save_snapshot(self.progress.position(Place.FINISH))
+
+
+def _has_objects(snapshot: dict[str, Any]) -> bool:
+    """Whether a snapshot has the contents of any `state=`."""
+    return bool(snapshot) and any(_tree.loads(snapshot["progress"])["objects"])

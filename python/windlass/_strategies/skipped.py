@@ -32,11 +32,13 @@ class Skipped(Strategy):
 
     def _load_result(self) -> None:
         if not self._record["tensors"]:
+            problem = f"the result of training {self.progress.training + 1} was too large to keep"
+            if self.launcher.must_resume_exactly:
+                self.connection.start_over(problem, hint="train such large models in separate runs")
             warn(
                 "skipped-training",
-                f"the result of training {self.progress.training + 1} was too large to keep, so the "
-                "restarted "
-                "script sees untrained weights until it reaches the training that was interrupted",
+                f"{problem}, so the restarted script sees untrained weights until it reaches the training "
+                "that was interrupted",
                 hint="use the results that it saved before the restart",
             )
             return

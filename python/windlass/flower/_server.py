@@ -319,6 +319,8 @@ class _Rounds:
             planned_lr = self._optimizer.lr if self._optimizer else None
             instructions = _privacy.checked_instructions(instructions, planned_lr)
         if not self._journal.publish_instructions(round_, phase, instructions):
+            if self._connection.must_resume_exactly:
+                self._connection.stop_run("the strategy sends other messages than before in the same round")
             warn(
                 "flower-replay",
                 "the strategy's messages differ from those that it sent in the same round before the "

@@ -8,6 +8,8 @@ from typing import Any
 import keras
 import numpy as np
 
+from .._state import _random
+
 
 class BatchSubset(keras.utils.PyDataset):  # type: ignore[misc]
     """The batches of a dataset that have the given indices."""
@@ -34,6 +36,10 @@ class BatchSubset(keras.utils.PyDataset):  # type: ignore[misc]
     @contextlib.contextmanager
     def _common_seed(self) -> Iterator[None]:
         """Datasets reshuffle between epochs. Partitions stay disjoint only if all workers shuffle alike."""
+        if not _random.has_run_seed():
+            # A site has its own data, and its generators are never seeded.
+            yield
+            return
         python_state, numpy_state = random.getstate(), np.random.get_state()
         seed = self._seeds.getrandbits(32)
         random.seed(seed)

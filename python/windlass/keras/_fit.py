@@ -202,7 +202,7 @@ class _Fit:
         """Makes `fit` begin with the epoch of the checkpoint, if there is one."""
         callbacks = self._callbacks.callbacks[1:-1]
         self._saved = _callbacks.CallbackState(callbacks)
-        self._loop = loop = self._strategy.progress.begin_loop([self._saved], counts_steps=False)
+        self._loop = loop = self._strategy.begin_loop([self._saved], counts_steps=False, saved=callbacks)
         loop.iteration = max(loop.iteration, first_epoch)
         next_epoch = epochs if loop.is_broken else loop.iteration
         self._changes.enter_context(replaced(self._model, _initial_epoch=next_epoch))
@@ -328,7 +328,7 @@ class _Fit:
 
     def finish(self) -> None:
         self._changes.close()
-        self._loop.is_running = False
+        self._strategy.end_loop(self._loop)
         # Callbacks, and optimizers with a moving average, replace the weights when training ends.
         if self._trained_digest not in (None, self._digest()):
             self._strategy.weights_loaded()

@@ -99,7 +99,7 @@ class KerasReplica(Replica):
 
     def diverge_seeds(self, rank: int) -> None:
         """Gives this worker its own dropout masks. Rank 0 keeps those of a single process."""
-        if _random.is_secret("python"):
+        if _random.is_secret("python") and _random.has_run_seed():
             # The layers have drawn their seeds from that generator while it still had the run's seed.
             rank = secrets.randbits(30)
         states = self._seed_states() + _global_seed_state() if rank else []

@@ -78,7 +78,7 @@ def adopt(streams, environment, directory, group):
     sys.stdout.reconfigure(line_buffering=True, write_through=True)
     sys.path[1:1] = filter(None, environment.get("PYTHONPATH", "").split(os.pathsep))
     # Otherwise all workers would draw the same numbers, which would hide bugs. `random` reseeds itself.
-    np.random.seed()
+    np.random.set_bit_generator(np.random.MT19937())
     sys.modules["torch"].seed()
 
 

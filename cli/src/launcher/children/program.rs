@@ -51,6 +51,11 @@ impl Exited {
         describe_exit(self.status)
     }
 
+    /// Whether a signal ended the process. Shells report signals as codes from 128.
+    pub(crate) fn was_killed(&self) -> bool {
+        self.status.code().is_none_or(|code| code >= 128)
+    }
+
     /// Which process ended, and how.
     pub(crate) fn message(&self) -> String {
         let host = self.host.as_ref().map(|host| format!(" on {host}")).unwrap_or_default();

@@ -164,6 +164,7 @@ impl Experiment {
         LaunchOptions {
             checkpoints: None,
             restarts: RESTARTS,
+            recovers_exactly: true,
             overlap,
             nproc_per_worker: self.config.settings.cluster.processes.nproc_per_worker,
             connect_timeout_s: CONNECT_TIMEOUT_S,

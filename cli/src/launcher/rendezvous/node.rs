@@ -9,6 +9,7 @@ use windlass_common::exit::Exit;
 use windlass_common::ids::{ServerId, WorkerId};
 use windlass_common::plan::{Plan, Topology};
 use windlass_transport::{CONGESTION_CONTROL_VARIABLE, CongestionControl, Identity, Role, is_local, notices};
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::rank::{LocalRank, Rank};
 use super::shared;
@@ -112,6 +113,17 @@ impl Node {
     pub(crate) fn main_role(&self) -> Role {
         self.worker()
             .map_or_else(|| Role::Server(ServerId(1 + self.rank.rank - self.workers())), Role::Worker)
+    }
+
+    /// A random number that all ranks have before they meet, unless they can read the plan in a shared directory.
+    ///
+    /// # Errors
+    /// If this rank has no valid identity.
+    pub(crate) fn common_entropy(&self) -> Outcome<Option<u64>> {
+        let Rendezvous::Address { identities, .. } = &self.rendezvous else { return Ok(None) };
+        let role = self.main_role();
+        let identity = Identities::Files([(role, find_identity(identities, role)?)].into()).get(role)?;
+        Ok(Some(xxh3_64(identity.authority_der())))
     }
 
     /// The variables that this node's servers and workers need.

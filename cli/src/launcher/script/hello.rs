@@ -41,8 +41,12 @@ pub(super) struct Hello {
     features: Vec<String>,
     /// Whether the worker is on one of several nodes, whose files may differ.
     is_node: bool,
-    /// Whether the servers' optimizer has weight decay.
-    has_weight_decay: bool,
+    /// Whether the script's unseeded generators get the run's seed. Those of a site do not, because its organizer
+    /// could then subtract its noise.
+    #[serde(skip)]
+    pub(super) seeds_generators: bool,
+    /// Whether a restart that the user has not asked for must leave the result unchanged.
+    pub(super) recovers_exactly: bool,
     /// Whether the run uses `--dp-clip`.
     has_client_privacy: bool,
     is_elastic: bool,
@@ -100,6 +104,9 @@ impl Hello {
         let every = interval.map(|interval| interval.every);
         let absolute = |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
         let local = options.local_rank(WorkerId(0), plan.cluster.workers);
+        // A site that sends its parameters is only being described, by the organizer.
+        let has_private_data = options.is_site && !options.sends_parameters
+            || options.node.is_some() && plan.is_federation() && plan.clients.partition == Partition::Own;
         let hello = Self {
             rank: 0,
             size: plan.cluster.workers,
@@ -116,7 +123,10 @@ impl Hello {
             classes: plan.data.schema.classes.clone(),
             features: plan.data.schema.features.clone(),
             is_node: options.node.is_some() || options.cluster.is_some(),
-            has_weight_decay: { plan.optimizer }.weight_decay_mut().is_some_and(|decay| *decay != 0.0),
+            seeds_generators: !has_private_data,
+            recovers_exactly: options.recovers_exactly
+                && plan.cluster.membership == Membership::Fixed
+                && !plan.tolerates_lost_workers(),
             has_client_privacy: plan.aggregator.privacy.is_some(),
             is_elastic: plan.cluster.membership != Membership::Fixed,
             is_compressed: [plan.codecs.push, plan.codecs.pull] != [Codec::F32; 2],

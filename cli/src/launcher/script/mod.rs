@@ -226,8 +226,25 @@ impl Script {
         self.sockets.admit(worker, admission);
     }
 
+    /// Whether the run must stop rather than recover with another result.
+    pub(super) fn recovers_exactly(&self) -> bool {
+        self.hello.recovers_exactly
+    }
+
     /// The next process of one worker. The output of worker 0 is shown in the terminal.
+    ///
+    /// # Errors
+    /// If an earlier process has reported that a restart would change the result.
     pub(super) fn program(&self, worker: WorkerId) -> Outcome<Program> {
+        if let Some(obstacle) =
+            self.requests.obstacle(Role::Worker(worker)).filter(|_| self.recovers_exactly())
+        {
+            let name = name_of(Role::Worker(worker));
+            return Err(Failure::new(
+                Exit::Run,
+                format!("restarting {name} would change the result, because {obstacle}"),
+            ));
+        }
         self.requests.on_start(Role::Worker(worker));
         self.process(&self.sockets.path(worker), Role::Worker(worker))
     }
@@ -319,7 +336,9 @@ impl Script {
         environment.extend(options.node.iter().flat_map(Node::environment));
         let modules = options.modules_file.iter().filter(|_| host.is_none());
         environment.extend(modules.map(|file| (MODULES_VARIABLE.into(), file.into())));
-        environment.push((SEED_VARIABLE.into(), self.hello.seed.to_string().into()));
+        if self.hello.seeds_generators {
+            environment.push((SEED_VARIABLE.into(), self.hello.seed.to_string().into()));
+        }
         environment.push((WORKER_VARIABLE.into(), self.hello.excerpt_for(worker).into()));
         // Otherwise Python buffers what it prints to a pipe, and each worker iterates over a set in another order.
         let defaults = [("PYTHONUNBUFFERED", 1), ("PYTHONHASHSEED", self.hello.seed % (1 << 32))];

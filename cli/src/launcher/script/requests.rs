@@ -37,6 +37,8 @@ pub(super) enum Request {
     Setup(SetupRequest),
     /// The results for the models of a complete run.
     Validated(Vec<Validation>),
+    /// From now on, a restart of the worker would change the result, for this reason.
+    Obstacle(String),
     /// The process is about to kill itself, and wants to be started again.
     Restart {
         start_over: bool,
@@ -62,6 +64,8 @@ struct History {
     connected_at: Option<Instant>,
     wants_restart: bool,
     starts_over: bool,
+    /// The first reason why a restart would change the result.
+    obstacle: Option<String>,
     restarts: u32,
     /// The processes that have been started in this role.
     starts: u32,
@@ -141,6 +145,15 @@ impl Requests {
         }
         history.wants_restart = true;
         history.starts_over |= start_over;
+    }
+
+    pub(super) fn on_obstacle(&self, role: Role, obstacle: String) {
+        self.processes.lock().entry(role).or_default().obstacle.get_or_insert(obstacle);
+    }
+
+    /// Why a restart in this role would change the result, if it would.
+    pub(super) fn obstacle(&self, role: Role) -> Option<String> {
+        self.processes.lock().get(&role)?.obstacle.clone()
     }
 
     /// Whether the latest process in this role has asked to be restarted.

@@ -235,6 +235,10 @@ impl<'a> Connection<'a> {
                 *self.requests.validations.lock() = Some(validations);
                 self.write(&Answer::Recorded(true)).await?;
             }
+            Ok(Request::Obstacle(obstacle)) => {
+                self.requests.on_obstacle(self.role, obstacle);
+                self.write(&Answer::Recorded(true)).await?;
+            }
             Ok(Request::Setup(request)) => {
                 let (setup, role) = (&self.requests.setup, self.role);
                 let answer = tokio::select! {

@@ -26,6 +26,7 @@ use super::json_lines;
 use super::model_history::ModelWriter;
 use super::options::LaunchOptions;
 use super::processes::{COORDINATOR, Processes};
+use super::script::Script;
 use super::signals::Interrupts;
 use crate::error::{Failure, Outcome, interrupted};
 use crate::evaluation::evaluator::{EvalBackend, EvalEvent};
@@ -201,6 +202,7 @@ impl Supervisor {
                 self.progress.notice("saving a final checkpoint; interrupt again to stop immediately");
             }
             SupervisorEvent::Exited(exited) => {
+                self.processes.restarts.has_lost_process |= exited.was_killed();
                 // The coordinator would otherwise wait for the worker's lease to expire. If it cannot be told, it
                 // is gone, and its own exit follows.
                 if let (Role::Worker(worker), Some(statuses)) = (exited.role, self.monitor.statuses()) {
@@ -328,6 +330,9 @@ impl Supervisor {
         self.has_trained |= is_training;
         self.metrics.add_status(&status);
         if let Some(message) = self.monitor.on_status(status.clone())? {
+            if !status.checkpoints.is_kept {
+                self.check_rollback("a server was lost")?;
+            }
             self.progress.reset_throughput();
             if !self.has_new_model() {
                 self.progress.notice(&message);
@@ -502,7 +507,22 @@ impl Supervisor {
         }
     }
 
+    /// Fails if the run must not return to its checkpoint, which it would do for this cause.
+    fn check_rollback(&mut self, cause: &str) -> Outcome<()> {
+        let is_exact = self.processes.script.as_ref().is_some_and(Script::recovers_exactly);
+        if is_exact && self.all_joined && !rollback::scripts_repeat_lost_steps(&self.plan) {
+            self.processes.restarts.has_lost_process = true;
+            let message =
+                format!("{cause}, and the scripts would not repeat their steps since the last checkpoint");
+            return Err(Failure::new(Exit::Run, message));
+        }
+        Ok(())
+    }
+
     fn restart(&mut self, exited: Exited) -> Outcome<()> {
+        if !is_worker(&exited.role) && self.plan.cluster.replicas == 0 {
+            self.check_rollback(&exited.message())?;
+        }
         let is_elastic = matches!(self.plan.cluster.membership, Membership::Elastic { .. });
         let is_optional = is_worker(&exited.role) && (is_elastic || self.plan.tolerates_lost_workers());
         let notice = match self.processes.restart(&exited)? {

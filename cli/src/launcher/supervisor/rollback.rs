@@ -1,7 +1,7 @@
 //! Works out what a rollback to a checkpoint loses, and where evaluation continues after it.
 
 use windlass_common::ids::{Examples, Step};
-use windlass_common::plan::Plan;
+use windlass_common::plan::{Mode, Plan};
 use windlass_common::records::Evaluation;
 use windlass_common::wire::Status;
 
@@ -14,6 +14,12 @@ pub(super) const PROCESS_GROUP_MESSAGE: &str =
 /// Whether the run has rolled back since the status `before`, or has resumed from an earlier launch.
 pub(super) fn has_happened(before: Option<&Status>, now: &Status) -> bool {
     now.checkpoints.lineage > before.map(|status| status.checkpoints.lineage).unwrap_or_default()
+}
+
+/// Whether a script takes the steps again that a rollback has undone. It does if it is restarted too, or if the
+/// servers tell it which clients to train.
+pub(super) fn scripts_repeat_lost_steps(plan: &Plan) -> bool {
+    plan.restarts_together() || plan.training.share.is_none() && matches!(plan.mode, Mode::Fedavg(_))
 }
 
 /// Says where the run resumes and how much it has lost.

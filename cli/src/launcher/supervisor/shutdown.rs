@@ -146,6 +146,7 @@ impl Supervisor {
             if exited.role == Role::Observer {
                 self.on_possible_evaluator_exit(&exited);
             } else if !exited.status.success() && !self.processes.wants_restart(exited.role) {
+                self.processes.restarts.has_lost_process |= exited.was_killed();
                 self.on_late_failure(exited);
             }
         }

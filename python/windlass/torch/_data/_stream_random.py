@@ -41,10 +41,12 @@ class StreamRandom:
         if _open.setdefault(self._key, self) is not self:
             with _random.seeded(self._key, number):
                 first = _random.capture()
-        self._first_globals, self._globals = first, AlternateState(first)
+        # A site shares its stream with no other worker, and its generators are never seeded.
+        self._swap = AlternateState(first).swap if _random.has_run_seed() else lambda: None
+        self._first_globals = first if _random.has_run_seed() else _random.capture_all()
         self._entropy = random.Random(_random.derive(seed(), number, epoch))
         # Noise that protects privacy must not follow from the run's seed.
-        self._is_private = _random.has_secrets()
+        self._is_private = _random.has_secrets() or not _random.has_run_seed()
         self._own: list[Any] = []
         self._states: list[Any] = []
         self._draws = (
@@ -79,21 +81,21 @@ class StreamRandom:
         """Within the block, the generators draw this stream's numbers."""
         outer_draws = _split_draws.activate(None)
         outer_entropy = _entropy.activate(None if self._is_private else self._entropy)
-        self._globals.swap()
+        self._swap()
         try:
             with _own_generators.in_states(self._own, self._states):
                 _split_draws.activate(self._draws)
                 yield
         finally:
             _split_draws.activate(None)
-            self._globals.swap()
+            self._swap()
             _entropy.activate(outer_entropy)
             _split_draws.activate(outer_draws)
 
     def _capture(self) -> dict[str, Any]:
-        self._globals.swap()
+        self._swap()
         state = _random.capture_all()
-        self._globals.swap()
+        self._swap()
         return state
 
     def has_drawn(self) -> bool:

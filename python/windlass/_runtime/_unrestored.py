@@ -1,0 +1,138 @@
+"""Finds what a restart would not restore: the variables that a loop changes, and files that are appended to.
+
+None of this warns or fails a run. It only decides whether a script that is lost may skip its completed work.
+"""
+
+import argparse
+import builtins
+import functools
+import io
+import os
+import sys
+import types
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from ._sources import is_user_file
+
+_NUMBERS = (type(None), bool, int, float, np.number, np.bool_)
+# Larger or deeper containers are compared by their length.
+_ITEMS_MAX, _DEPTH_MAX = 32, 2
+# These append lines with timestamps, which no two runs have in common.
+_LOGGING_PACKAGES = ("windlass", "logging", "tensorboard", "tensorboardX")
+
+# The variables that an earlier loop has created, such as its loss. A later loop assigns them again.
+_temporaries: set[tuple[types.CodeType, str]] = set()
+
+
+class LoopVariables:
+    """The numbers, containers and open files that the script has when a training loop begins."""
+
+    def __init__(self, saved: Sequence[Any]) -> None:
+        """`saved` are the objects that checkpoints include."""
+        self._saved = {id(value) for value in saved}
+        self._initial: list[tuple[types.FrameType, bool, dict[str, Any]]] = []
+        self._names: list[tuple[types.FrameType, set[str]]] = []
+        self._open_file: str | None = None
+        for frame in _user_frames():
+            self._names.append((frame, set(frame.f_locals)))
+            for is_global in {True, frame.f_locals is frame.f_globals}:
+                variables = frame.f_globals if is_global else frame.f_locals
+                if summaries := dict(self._summaries(frame.f_code, variables)):
+                    self._initial.append((frame, is_global, summaries))
+
+    def _summaries(self, code: types.CodeType, variables: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+        for name, value in list(variables.items()):
+            if _is_written_file(value):
+                self._open_file = name
+            elif not name.startswith("__") and (code, name) not in _temporaries:
+                if (summary := self._summary(value, _DEPTH_MAX)) is not None:
+                    yield name, summary
+
+    def _summary(self, value: Any, depth: int) -> Any:
+        """Returns something that changes with the value, or None if the value is not followed."""
+        kind = type(value)
+        if issubclass(kind, _NUMBERS):
+            return (value if value == value else "NaN",)
+        if id(value) in self._saved:
+            return None
+        if _is_record(kind):
+            value = getattr(value, "__dict__", {})
+        elif not issubclass(kind, (list, dict, set)):
+            return None
+        if not depth or len(value) > _ITEMS_MAX:
+            return len(value)
+        return [
+            self._summary(item, depth - 1) for item in (value.values() if isinstance(value, dict) else value)
+        ]
+
+    def problem(self, iteration: int) -> str | None:
+        """Describes a variable that has changed, other than the loop's own, which counts the iterations."""
+        if self._open_file is not None:
+            return f"the script writes to `{self._open_file}`, which it opens before its loop"
+        for frame, is_global, summaries in self._initial:
+            variables = frame.f_globals if is_global else frame.f_locals
+            for name, initial in summaries.items():
+                if name in variables and (now := self._summary(variables[name], _DEPTH_MAX)) != initial:
+                    if not (name in ("epoch", "_") and now in [(iteration - 1,), (iteration,)]):
+                        return f"the script's loop changes `{name}`, which is not in state="
+        return None
+
+    def close(self) -> None:
+        """Called when the loop has ended."""
+        for frame, names in self._names:
+            _temporaries.update((frame.f_code, name) for name in frame.f_locals.keys() - names)
+
+
+def _user_frames() -> Iterator[types.FrameType]:
+    frame: types.FrameType | None = sys._getframe()
+    while frame is not None:
+        if is_user_file(frame.f_code.co_filename):
+            yield frame
+        frame = frame.f_back
+
+
+@functools.cache
+def _is_record(kind: type) -> bool:
+    """Whether objects of this type hold the script's own variables, unlike its models and its datasets."""
+    if issubclass(kind, (types.SimpleNamespace, argparse.Namespace)):
+        return True
+    file = getattr(sys.modules.get(kind.__module__), "__file__", None)
+    is_other = any(hasattr(kind, name) for name in ("state_dict", "get_weights", "__getitem__", "__iter__"))
+    return (kind.__module__ == "__main__" or isinstance(file, str) and is_user_file(file)) and not is_other
+
+
+def _is_written_file(value: Any) -> bool:
+    if not issubclass(type(value), (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)) or value.closed:
+        return False
+    name = getattr(value, "name", None)
+    return bool(value.writable()) and isinstance(name, str) and os.path.isfile(name)
+
+
+def watch_appends(on_append: Callable[[str], None]) -> None:
+    """Calls `on_append` with each file that the script opens for appending.
+
+    An audit hook would see this too, but Python also calls it for every `id()`, and so for every hash of a
+    tensor.
+    """
+    original = builtins.open
+
+    @functools.wraps(original, assigned=("__name__", "__qualname__", "__doc__"))
+    def open_and_report(file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
+        opened = original(file, mode, *args, **kwargs)
+        if "a" in mode and not isinstance(file, int) and _is_result(Path(os.fsdecode(file))):
+            if sys._getframe(1).f_globals.get("__name__", "").partition(".")[0] not in _LOGGING_PACKAGES:
+                on_append(os.fsdecode(file))
+        return opened
+
+    # Pickle finds a function by its module and its name.
+    open_and_report.__module__ = "builtins"
+    builtins.open = io.open = open_and_report
+
+
+def _is_result(path: Path) -> bool:
+    """Libraries resume their downloads into `~/.cache`."""
+    return path.is_file() and ".cache" not in path.parts
