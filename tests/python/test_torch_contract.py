@@ -134,6 +134,22 @@ def test_a_nested_backward_pass_has_its_own_id():
     assert _compat.backward_pass_id() == _compat.NO_BACKWARD_PASS not in ids
 
 
+def test_the_forward_of_a_custom_function_is_recognized():
+    seen = []
+
+    class Probe(torch.autograd.Function):
+        @staticmethod
+        def forward(_, x):
+            seen.append(_compat.is_in_autograd_function())
+            return x
+
+    Probe.apply(torch.ones(1))
+    for mode in torch.enable_grad, torch.no_grad, torch.inference_mode:
+        with mode():
+            seen.append(_compat.is_in_autograd_function())
+    assert seen == [True, False, False, False]
+
+
 @pytest.mark.parametrize("reduction", ["sum", "mean", "none"])
 def test_a_summed_loss_is_recognized(reduction):
     logits = torch.ones(1, 2, requires_grad=True)

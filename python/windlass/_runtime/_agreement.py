@@ -1,4 +1,4 @@
-"""Warns if a worker has another script, other arguments or other data than worker 0.
+"""Reports if a worker has another script, other arguments, other data or another model than worker 0.
 
 Worker 0 posts what it has at the coordinator. The others compare that with their own, and post what differs,
 so that worker 0 shows it too. No worker waits for another, so the comparison is repeated a few times.
@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
-from .._errors import diagnostic, if_script_joins, warn
+from .._errors import diagnostic, if_script_joins, refused, warn
 from .._windlass import RolledBack, RunEnded
 from . import _fingerprint
 from ._launcher import Launcher
@@ -28,6 +28,8 @@ _CONFIG_SUFFIXES = (".json", ".toml", ".yaml", ".yml")
 _FILES_MAX, _RECORDS_MAX, _TEXT_MAX = 1000, 16, 1000
 _WARNINGS_MAX = 4
 _BATCHES = 3
+# Marks a difference that is certain to give a wrong result, and fails the run.
+_ERROR = ""
 _ARGUMENTS = sys.argv[1:]
 
 NORMALIZE_HINT = (
@@ -41,6 +43,7 @@ Kind = Literal[
     "datasets",
     "draws",
     "frozen",
+    "isolated models",
     "loss factors",
     "loads",
     "streams",
@@ -50,8 +53,9 @@ _records: dict[str, dict[str, Any]] = {}
 
 
 class Difference(NamedTuple):
-    """The warning about one result of the comparison."""
+    """One result of the comparison."""
 
+    # The name of the warning, or `_ERROR`.
     name: str
     problem: str
     hint: str
@@ -103,7 +107,7 @@ def identical_batches() -> Difference:
 
 @diagnostic()
 def compare(link: Launcher) -> None:
-    """Compares what is known so far."""
+    """Compares what is known so far. Raises `Refused` if that shows the run to be wrong."""
     if link.client is None or link.is_private or link.size == 1 or not (link.is_node or _records):
         return
     own = _records | (_describe_node(link) if link.is_node else {})
@@ -117,6 +121,9 @@ def compare(link: Launcher) -> None:
         return  # The next call rejoins, or reports the end.
     if link.rank == 0:
         found = [difference for text in posted if text for difference in json.loads(text)]
+    for name, problem, hint in found:
+        if name == _ERROR:
+            raise refused(problem, hint=hint)
     for name, problem, hint in found[:_WARNINGS_MAX]:
         warn(name, problem, hint=hint)
 
@@ -168,6 +175,13 @@ def _differences(link: Launcher, own: dict[str, Any], first: dict[str, Any]) -> 
         yield Difference(
             "different-data", problem, "sort lists of files, seed any split, and partition only common data"
         )
+    if any(_are_separate(*pair) for pair in pairs("isolated models")):
+        yield Difference(
+            _ERROR,
+            f"{worker} and worker 0 never exchanged gradients, so each has trained a model of its own",
+            "wrap the model in DistributedDataParallel, also on CPUs, and call the wrapper; for a Hugging "
+            "Face Trainer without GPUs, pass use_cpu=True to TrainingArguments",
+        )
     if any(ours == theirs for ours, theirs in pairs("batches")):
         yield identical_batches()
     if any(ours != theirs for ours, theirs in pairs("streams")):
@@ -215,6 +229,13 @@ def _differences(link: Launcher, own: dict[str, Any], first: dict[str, Any]) -> 
             problem,
             "load them on worker 0 too, and base the decision on windlass.mean()",
         )
+
+
+def _are_separate(ours: list[Any], theirs: list[Any]) -> bool:
+    """Whether models of the same shapes differed, at the last step that both workers have sampled."""
+    last = min(len(ours), len(theirs)) - 1
+    (our_shapes, our_parameters), (their_shapes, their_parameters) = ours[last], theirs[last]
+    return bool(our_shapes == their_shapes and our_parameters != their_parameters)
 
 
 def _weigh_alike(ours: list[float], theirs: list[float]) -> bool:

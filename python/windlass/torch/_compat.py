@@ -76,6 +76,11 @@ def backward_pass_id() -> int:
     return torch._C._current_graph_task_id()
 
 
+def is_in_autograd_function() -> bool:
+    """Whether the `forward` of a custom `torch.autograd.Function` is running."""
+    return not (torch._C._is_fwd_grad_enabled() or torch.is_inference_mode_enabled())
+
+
 def is_summed(node: Any) -> bool:
     """Whether an autograd node is a loss function with `reduction="sum"`, which it stores as 2."""
     return getattr(node, "_saved_reduction", None) == 2

@@ -98,6 +98,8 @@ class ProcessGroup(dist.ProcessGroup):
         else:
             channel, waits = self._channel, link.waits
             link.on_call()
+            if len(self._ranks) > 1:
+                link.isolation.on_collective(outputs + inputs)
         # An unset timeout is negative.
         timeout = opts.timeout.total_seconds() if hasattr(opts, "timeout") else 0
         task = channel.submit(run, timeout if timeout > 0 else self._timeout)
@@ -247,6 +249,7 @@ class ProcessGroup(dist.ProcessGroup):
         """Averages concatenated gradients of these sizes in place, through the run's codecs."""
         (tensor,) = prepared("compressed gradients", bucket)
         self._link.on_call()
+        self._link.isolation.has_exchanged |= len(self._ranks) > 1
         activity, handover = f"averaging a DDP bucket of {describe(tensor)}", Handover([tensor])
 
         def run(group: Group) -> None:
@@ -261,6 +264,7 @@ class ProcessGroup(dist.ProcessGroup):
     def _route(self, source: int, destination: int) -> Route:
         if source == destination:
             raise ValueError(f"rank {source} cannot send a message to itself")
+        self._link.isolation.has_exchanged = True
         if (source, destination) not in self._routes:
             self._routes[source, destination] = Route(self._link, self._route_name, source, destination)
         return self._routes[source, destination]

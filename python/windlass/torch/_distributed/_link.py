@@ -15,6 +15,7 @@ from ..._errors import with_hint
 from ..._runtime._launcher import Launcher
 from ..._windlass import Client, Group, Refused, RolledBack, RunEnded
 from ._checkpoints import wait_for_saves
+from ._isolation import IsolationCheck
 from ._work import Lane, Waits, resolve
 
 T = TypeVar("T")
@@ -35,7 +36,8 @@ class Link:
         self.waits = Waits(lambda seconds: self.client.waited_for_group(seconds))
         # The collective calls that the script has made.
         self.calls = 0
-        # Runs once, before the next of them.
+        self.isolation = IsolationCheck()
+        # Runs once, before the next of those calls.
         self.before_next_call: Callable[[], None] | None = None
         # Whether the connection is expected to end, because the model is being replaced.
         self.is_reconnecting = False

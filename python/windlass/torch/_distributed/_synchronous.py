@@ -10,6 +10,7 @@ from torch.distributed import GradBucket
 from torch.optim import Optimizer
 
 from ..._errors import refused
+from ..._runtime import _agreement
 from ..._runtime._connection import restarting
 from ..._runtime._launcher import Launcher
 from ..._state._replica import Identity, Loss, Replica
@@ -46,6 +47,7 @@ class SynchronousTrainer(Trainer):
         # As in the other modes, the clock starts between the first gradient and its exchange.
         self._initial = identity_of(self.latest) if self.link.rank == 0 else None
         self.link.before_next_call = self._report_ready
+        self.link.isolation.is_training = True
 
     def _report_ready(self) -> None:
         if not self._is_ready:
@@ -65,8 +67,10 @@ class SynchronousTrainer(Trainer):
         return torch_future(task, bucket.buffer())
 
     def _check(self, optimizer: Optimizer) -> None:
+        parameters = _registry.parameters_of(optimizer)
+        self.link.isolation.on_step(parameters)
         if self._trained is not self.latest:
-            own = {id(parameter) for parameter in _registry.parameters_of(optimizer)}
+            own = set(map(id, parameters))
             if any(own & model.trained for model in self.latest):
                 self._trained = self.latest
         if self._is_compressed and not self.latest:
@@ -83,6 +87,8 @@ class SynchronousTrainer(Trainer):
     def _finish_model(self) -> Replica | None:
         if self._is_compressed and not self._has_compressed:
             raise _codecs_unused()
+        self.link.isolation.record()
+        _agreement.compare(self.link.launcher)
         self._client.finish_training(0)
         has_model = self._trained and all(model.is_replicated for model in self._trained)
         return DdpReplica(self._trained) if has_model and self.link.rank == 0 else None
