@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 from ._errors import refused, warn
 from ._runtime import _agreement, _partition
 from ._runtime._launcher import rank, seed, worker_info, world_size
+from ._session import session
 from ._state._devices import as_array
 from ._state._objects import is_instance
 
@@ -24,6 +25,7 @@ def shard(*arrays: Any, labels: Any = None) -> Any:
 
     The partition depends only on the run's seed, the number of workers and `--partition`. By default it is
     random. Examples are selected by position, so every worker must pass the same data in the same order.
+    The run fails if they turn out to have shuffled or split it differently.
 
     Args:
         *arrays: Data of equal length, such as features and labels. The same rows are taken from each. Each
@@ -57,10 +59,18 @@ def shard(*arrays: Any, labels: Any = None) -> Any:
                 or _is_py_dataset(column)
                 or is_instance(column, "scipy.sparse", "spmatrix", "sparray")
             ):
-                key = f"argument {next(_arguments)} of shard"
-                _agreement.record("datasets", key, _agreement.describe_dataset(column))
+                _record(column)
         arrays = tuple(_select(array, rows, length) for array in arrays)
     return arrays if len(arrays) > 1 else arrays[0]
+
+
+def _record(column: Any) -> None:
+    """Has the data compared with that of the other workers."""
+    key = f"argument {next(_arguments)} of shard"
+    _agreement.record("datasets", key, _agreement.describe_dataset(column))
+    # A restarted worker may skip later calls, so that the same key means other data, which proves nothing.
+    if session.latest is None:
+        _agreement.record("examples", key, _agreement.describe_examples(column, is_reshuffled=False))
 
 
 def _is_tf_dataset(value: Any) -> bool:

@@ -305,9 +305,9 @@ def test_a_stream_with_unseeded_augmentations_is_partitioned(workspace):
 @pytest.mark.ci
 @pytest.mark.parametrize("ids", ["[*range(8), *range(8 + rank, 48, 2)]", "range(40 if rank else 48)"])
 @pytest.mark.parametrize("flags", ["", pytest.param("--mode fedavg", marks=pytest.mark.slow)])
-def test_streams_that_only_begin_alike_are_noticed(workspace, ids, flags):
-    epochs, errors = train(workspace, f"Stream(lambda: ({{'id': i}} for i in {ids}))", flags)
-    assert set(epochs[1]) == set(ALL) and "begin alike but then differ" in errors
+def test_streams_that_only_begin_alike_fail(workspace, ids, flags):
+    script = SCRIPT.format(setup="", datasets=f"Stream(lambda: ({{'id': i}} for i in {ids}))")
+    assert "begin alike but then differ" in workspace.train(script, f"--workers 2 {flags}", code=5).stderr
 
 
 def test_two_states_of_numpy_alternate_without_affecting_each_other():

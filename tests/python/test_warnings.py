@@ -168,9 +168,8 @@ TORCH_CASES = {
         "--mode async",
         "frozen parameters of worker 1 differ",
     ),
-    "unseeded split": (
-        "import numpy as np\nrows = np.random.default_rng().permutation(20).tolist()\n"
-        "loader = DataLoader(torch.utils.data.Subset(loader.dataset, rows), 2); train(join())",
+    "few examples in another order": (
+        "loader = DataLoader(loader.dataset[:8].roll(windlass.rank(), 0), 2); train(join())",
         "--mode async",
         "is in another order",
     ),

@@ -16,7 +16,7 @@ from typing import Any, Literal, NamedTuple
 
 from .._errors import diagnostic, if_script_joins, refused, warn
 from .._windlass import RolledBack, RunEnded
-from . import _fingerprint
+from . import _fingerprint, _sketch
 from ._launcher import Launcher
 from ._sources import user_modules
 
@@ -42,10 +42,12 @@ Kind = Literal[
     "client weights",
     "datasets",
     "draws",
+    "examples",
     "frozen",
     "isolated models",
     "loss factors",
     "loads",
+    "stream examples",
     "streams",
     "whole loaders",
 ]
@@ -73,6 +75,14 @@ def describe_dataset(dataset: Any) -> _fingerprint.Fingerprint:
         with diagnostic():
             return [[len(dataset)], *_fingerprint.of_dataset(dataset)]
     return []
+
+
+def describe_examples(dataset: Any, is_reshuffled: bool) -> tuple[_sketch.Sketch, bool] | None:
+    """Like `describe_dataset`, for data that Windlass partitions, either once or at random in each epoch."""
+    if len(_records.get("examples", ())) < _RECORDS_MAX:
+        with diagnostic():
+            return _sketch.of_dataset(dataset), is_reshuffled
+    return None
 
 
 class BatchRecorder:
@@ -167,10 +177,20 @@ def _differences(link: Launcher, own: dict[str, Any], first: dict[str, Any]) -> 
         ours, theirs = (str(node.get("arguments"))[:_TEXT_MAX] for node in (own, first))
         problem = f"the script has the arguments `{ours}` on {worker}, but `{theirs}` on worker 0"
         yield Difference("different-command", problem, command_hint)
+    for (sketch, is_reshuffled), (other, _) in filter(all, pairs("examples")):
+        yield from _moved_examples(worker, sketch, other, is_reshuffled)
+    if any(_sketch.have_moved_examples(*pair) for pair in pairs("stream examples")):
+        yield Difference(
+            _ERROR,
+            f"{worker} and worker 0 each trained on all of their own stream, but the streams have examples "
+            "in common, which an epoch therefore repeats",
+            "sort the stream's files, and give its shuffles the same seed on all workers; if the script "
+            "splits the stream itself, or the repeats are intended, pass partition=False to join()",
+        )
     if not all(_fingerprint.are_equal(*pair) for pair in pairs("datasets") if all(pair)):
         problem = (
             f"the data of {worker} differs from that of worker 0, or is in another order, so their "
-            "partitions overlap and miss examples"
+            "partitions overlap and miss examples, unless random augmentations are the only difference"
         )
         yield Difference(
             "different-data", problem, "sort lists of files, seed any split, and partition only common data"
@@ -229,6 +249,28 @@ def _differences(link: Launcher, own: dict[str, Any], first: dict[str, Any]) -> 
             problem,
             "load them on worker 0 too, and base the decision on windlass.mean()",
         )
+
+
+def _moved_examples(
+    worker: str, ours: _sketch.Sketch, theirs: _sketch.Sketch, is_reshuffled: bool
+) -> Iterator[Difference]:
+    """Another order is harmless enough if each worker draws a new random part of the data in every epoch."""
+    is_reordered = ours["contents"] == theirs["contents"] is not None
+    if not _sketch.have_moved_examples(ours, theirs) or is_reordered and is_reshuffled:
+        return
+    if is_reordered:
+        problem = (
+            f"the data of {worker} is in another order than that of worker 0, so their partitions overlap, "
+            "and some examples are in none"
+        )
+    else:
+        problem = (
+            f"{worker} and worker 0 have split or shuffled the same data differently, so their partitions "
+            "overlap, and each may train on examples that the other holds out"
+        )
+    hint = "give each split and shuffle a fixed seed, as in np.random.default_rng(0), and sort lists of files"
+    on_purpose = "; if the data differs on purpose, do not shard() it, and pass partition=False with a loader"
+    yield Difference(_ERROR, problem, hint + if_script_joins(on_purpose, otherwise=""))
 
 
 def _are_separate(ours: list[Any], theirs: list[Any]) -> bool:

@@ -39,15 +39,15 @@ def of_dataset(dataset: Any) -> Fingerprint:
 
 def of_batch(batch: Any) -> Fingerprint:
     """Summarizes each tensor of a batch, with no tolerance for rounding."""
-    return _summarize(_batch_columns(batch, 2 * _DEPTH_MAX), is_exact=True)
+    return _summarize(columns_of_batch(batch), is_exact=True)
 
 
 def checksum(earlier: int, batch: Any) -> int:
     """Extends a checksum by a sample of each tensor's elements, at little cost for a large batch."""
-    for column in itertools.islice(_batch_columns(batch, 2 * _DEPTH_MAX), _COLUMNS_MAX):
-        if _is_array(column):
+    for column in itertools.islice(columns_of_batch(batch), _COLUMNS_MAX):
+        if is_array(column):
             column = column.reshape(-1)[:: 1 + math.prod(column.shape) // _ELEMENTS_MAX]
-        number = _number(column.to_numpy() if _is_table(column) else column, is_exact=True)
+        number = _number(column.to_numpy() if is_table(column) else column, is_exact=True)
         earlier = zlib.crc32(repr(number).encode(), earlier)
     return earlier
 
@@ -55,7 +55,7 @@ def checksum(earlier: int, batch: Any) -> int:
 def fields_of(value: Any) -> list[Any]:
     """Returns the first items of a container, or whatever pickle would save of another object."""
     if isinstance(value, Mapping | list | tuple):
-        return _parts(value)
+        return parts_of(value)
     try:
         return list(value.__reduce_ex__(4)[1:3])
     except Exception:
@@ -73,16 +73,19 @@ def are_equal(first: Fingerprint, second: Fingerprint) -> bool:
     return len(first) == len(second) and all(map(are_close, first, second))
 
 
-def _is_array(value: Any) -> bool:
+def is_array(value: Any) -> bool:
+    """Whether this is a dense array of NumPy, PyTorch or JAX."""
     is_tensor = is_instance(value, "torch", "Tensor") and not (value.is_sparse or value.is_nested)
     return is_tensor or isinstance(value, np.ndarray) or is_instance(value, "jax", "Array")
 
 
-def _is_table(value: Any) -> bool:
+def is_table(value: Any) -> bool:
+    """Whether this is a DataFrame or a Series."""
     return is_instance(value, "pandas", "DataFrame", "Series")
 
 
-def _parts(value: Any) -> list[Any]:
+def parts_of(value: Any) -> list[Any]:
+    """Returns the first items of a container, or the attributes of an object that can be indexed."""
     if isinstance(value, Mapping):
         return list(itertools.islice(value.values(), 4 * _COLUMNS_MAX))
     if isinstance(value, list | tuple):
@@ -90,34 +93,33 @@ def _parts(value: Any) -> list[Any]:
     return list(getattr(value, "__dict__", {}).values()) if hasattr(value, "__getitem__") else []
 
 
+def columns_of_batch(value: Any, depth: int = 2 * _DEPTH_MAX) -> Iterator[Any]:
+    """Yields the arrays of a batch, its lists of strings, and each scalar as a list."""
+    if isinstance(value, (*_TEXT, numbers.Real)) or is_array(value) and not value.ndim:
+        yield [value]
+    elif is_array(value) or is_table(value):
+        yield value
+    elif isinstance(value, list | tuple) and value and all(isinstance(item, _TEXT) for item in value):
+        yield value
+    elif depth:
+        for part in fields_of(value):
+            yield from columns_of_batch(part, depth - 1)
+
+
 def _dataset_columns(value: Any, length: int, depth: int) -> Iterator[Any]:
-    is_sequence = (
-        isinstance(value, list | tuple | range) or _is_table(value) or _is_array(value) and value.ndim
-    )
+    is_sequence = isinstance(value, list | tuple | range) or is_table(value) or is_array(value) and value.ndim
     if is_instance(value, "datasets.arrow_dataset", "Dataset"):
         # This format skips the script's transforms, and decodes no images.
         stored = value.with_format("arrow")
         yield [stored[row].to_pylist() for row in _sampled_rows(len(value))]
     elif is_sequence and len(value) == length:
         yield value
-    elif depth and not (_is_array(value) or _is_table(value)):
+    elif depth and not (is_array(value) or is_table(value)):
         # A subset or a concatenation holds datasets of other lengths.
         if is_instance(value, "torch.utils.data", "Dataset") and hasattr(value, "__len__"):
             length = len(value)
-        for part in _parts(value):
+        for part in parts_of(value):
             yield from _dataset_columns(part, length, depth - 1)
-
-
-def _batch_columns(value: Any, depth: int) -> Iterator[Any]:
-    if isinstance(value, (*_TEXT, numbers.Real)) or _is_array(value) and not value.ndim:
-        yield [value]
-    elif _is_array(value) or _is_table(value):
-        yield value
-    elif isinstance(value, list | tuple) and value and all(isinstance(item, _TEXT) for item in value):
-        yield value
-    elif depth:
-        for part in fields_of(value):
-            yield from _batch_columns(part, depth - 1)
 
 
 def _sampled_rows(length: int) -> list[int]:
@@ -129,7 +131,7 @@ def _summarize(columns: Iterator[Any], is_exact: bool) -> Fingerprint:
         rows = _sampled_rows(len(column))
         if is_instance(column, "torch", "Tensor") and not column.is_cpu:
             column = dict(zip(rows, to_host([column[row].detach() for row in rows]), strict=True))
-        values = (column.iloc[[row]].to_numpy() if _is_table(column) else column[row] for row in rows)
+        values = (column.iloc[[row]].to_numpy() if is_table(column) else column[row] for row in rows)
         return [_number(value, is_exact) for value in values]
 
     return [sample(column) for column in itertools.islice(columns, _COLUMNS_MAX)]
@@ -144,7 +146,7 @@ def _of_all_rows(column: Any) -> list[float]:
             os.path.basename(str(name)[-256:]) for name in names if isinstance(name, str | os.PathLike)
         )
         return [_number(text, is_exact=True)]
-    if not _is_array(column) or not len(column) or math.prod(column.shape[1:]) > _COVERED_ELEMENTS_MAX:
+    if not is_array(column) or not len(column) or math.prod(column.shape[1:]) > _COVERED_ELEMENTS_MAX:
         return []
     part = column[:: 1 + math.prod(column.shape) // _COVERED_ELEMENTS_MAX]
     if is_instance(part, "torch", "Tensor"):
@@ -168,7 +170,7 @@ def _number(value: Any, is_exact: bool, depth: int = _DEPTH_MAX) -> float:
     if isinstance(value, _TEXT):
         # The data may be in another directory on each node.
         return zlib.crc32(os.path.basename(str(value)).encode(errors="replace")) % 9973
-    if isinstance(value, numbers.Real | np.bool_) or _is_array(value):
+    if isinstance(value, numbers.Real | np.bool_) or is_array(value):
         if is_instance(value, "torch", "Tensor"):
             value = value.detach().reshape(-1)[:_ELEMENTS_MAX].cpu()
             value = value.cdouble().resolve_conj() if value.is_floating_point() else value.resolve_conj()
@@ -180,7 +182,7 @@ def _number(value: Any, is_exact: bool, depth: int = _DEPTH_MAX) -> float:
             magnitudes = np.nan_to_num(np.log1p(np.abs(elements).astype(np.float64)), posinf=1)
             return float(magnitudes @ np.linspace(1, 2, len(magnitudes)))
         value = elements.tolist()
-    parts = _parts(value) if depth else []
+    parts = parts_of(value) if depth else []
     found = [_number(part, is_exact, depth - 1) for part in parts]
     total = float(np.dot(found, np.linspace(1, 2, len(found))))
     return _number(total, is_exact) if is_exact else total

@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import DistributedSampler
+from torch.utils.data import DistributedSampler, RandomSampler
 
 from ..._batches import Epoch, StreamEpoch, deliver
 from ..._errors import if_script_joins, note, refused, warn
@@ -56,6 +56,8 @@ class PartitionedLoader:
         is_indexed = self.has_indices or self.is_poisson or isinstance(loader, (list, tuple))
         is_compared = is_indexed and self._common is not None and world_size() > 1
         self._summary = _agreement.describe_dataset(self._common) if is_compared else []
+        is_reshuffled = self.division is Division.SHARED and isinstance(sampler_of(loader), RandomSampler)
+        self._examples = _agreement.describe_examples(self._common, is_reshuffled) if is_compared else None
         # Whether the script may also use this loader for loops that do not train, and whether it has trained.
         self.is_guessed = self.has_trained = False
         # Whether iterating over the original loader leads to this one, under `python -m windlass`.
@@ -126,6 +128,9 @@ class PartitionedLoader:
     def batches(self, training: TrainingEvents, completed: list[int]) -> Generator[Any, None, None]:
         """Yields one epoch, and first sets `completed[0]` to the batches that a restart has skipped."""
         assert isinstance(training, Training)
+        if training.step_count:
+            # A script that makes a new loader during its training may draw other examples for each epoch.
+            self._examples = None
         return _train(self, training, completed)
 
     def read_all(self) -> Iterator[Any]:
@@ -217,6 +222,7 @@ class PartitionedLoader:
         if self._summary:
             key = f"epoch {cursor.epoch} of training {training.strategy.progress.training}"
             _agreement.record("datasets", key, self._summary)
+            _agreement.record("examples", key, self._examples)
 
     def read_rest(self, epoch: Epoch) -> Iterator[Any]:
         """Returns all batches except the first of this worker, for a loop that turns out not to train."""

@@ -3,7 +3,7 @@
 Every worker reads all batches, and takes every n-th. That requires them to read the same stream, which their
 first batches show. If they do not, each worker trains on the whole of its own. Streams can also begin alike
 by chance, so ever fewer of the later batches are compared too, without waiting for the other workers. A
-checksum of the first epoch covers the batches in between.
+checksum of the first epoch covers the batches in between. Streams that differ must not overlap.
 """
 
 import contextlib
@@ -14,9 +14,11 @@ import zlib
 from collections.abc import Callable, Iterator
 from typing import Any
 
+import numpy as np
+
 from ... import _errors
-from ..._errors import diagnostic, if_script_joins, note, warn
-from ..._runtime import _agreement, _fingerprint
+from ..._errors import diagnostic, if_script_joins, note, refused, warn
+from ..._runtime import _agreement, _fingerprint, _sketch
 from ..._runtime._fingerprint import Fingerprint
 from ..._runtime._launcher import rank, world_size
 from ..._state._files import write_atomically
@@ -34,6 +36,8 @@ _WAIT_SECONDS = 30
 _SAMPLES_MAX = 32
 # A stream may never end, so its checksum is also compared after this many steps.
 _CHECKSUM_POSITIONS = (100, 1000, 10_000, 100_000)
+# The number of examples at the start of different streams among which common ones are looked for.
+_SKETCHED_EXAMPLES = 1 << 14
 # The format of a saved comparison. The versions that wrote format 1 drew other numbers in a split stream.
 _FORMAT = 2
 _SPLIT_HINT = (
@@ -142,10 +146,26 @@ class Stream:
         if strategy is not None and self._is_common is False:
             self._check_order(numbers)
             batches = _whole_stream(first, rest, numbers)
+            # A script that does not call `join` could not declare that its streams overlap on purpose.
+            if epoch == 0 and _errors.calls_join and not self._may_be_reordered:
+                batches = self._sketching(batches, strategy)
         else:
             batches = self._common_batches(first, rest, numbers, strategy, epoch)
         del first, rest
         yield from batches
+
+    def _sketching(self, batches: Iterator[Any], strategy: Strategy) -> Iterator[Any]:
+        """Yields the batches, and then has their examples compared. An endless stream may repeat them."""
+        hashes, count = [np.empty(0, np.int64)], 0
+        for batch in batches:
+            if count < _SKETCHED_EXAMPLES:
+                with diagnostic():
+                    hashes.append(_sketch.hash_batch(batch))
+                count += max(len(hashes[-1]), 1)
+            yield batch
+        sketch = _sketch.of_hashes(np.concatenate(hashes), is_complete=False)
+        _agreement.record("stream examples", str(self._number), sketch)
+        _agreement.compare(strategy.launcher)
 
     def _common_batches(
         self,
@@ -155,15 +175,15 @@ class Stream:
         strategy: Strategy | None,
         epoch: int,
     ) -> Iterator[Any]:
-        """Yields every n-th batch, for as long as the workers' streams seem to be the same."""
+        """Yields every n-th batch. Raises `Refused` if the workers' streams turn out to differ."""
         checksum = 0
         later = _read_groups(rest, numbers, world_size()) if len(first) == world_size() else []
         try:
             for position, group in enumerate(itertools.chain([first], later)):
                 if strategy is not None:
                     if len(group) < world_size():
-                        self._compare_later([position, len(group), *group[:1]], strategy, f"{epoch}:end")
-                    elif position.bit_count() == 1:
+                        self._compare_later([position * world_size() + len(group)], strategy, f"{epoch}:end")
+                    if group and (position.bit_count() == 1 or len(group) < world_size()):
                         self._compare_later(group[:1], strategy, f"{epoch}:{position}")
                     if epoch == 0 and self._is_common and self._is_identical:
                         with diagnostic():
@@ -171,7 +191,7 @@ class Stream:
                         if len(group) < world_size() or position in _CHECKSUM_POSITIONS:
                             _agreement.record("streams", f"{self._number}:{position}", checksum)
                             _agreement.compare(strategy.launcher)
-                yield from group if self._is_common is False else group[rank() : rank() + 1]
+                yield from group[rank() : rank() + 1]
         finally:
             numbers.finish()
 
@@ -211,18 +231,15 @@ class Stream:
         return _are_alike(batches)
 
     def _compare_later(self, batches: list[Any], strategy: Strategy, place: str) -> None:
-        """The worker that gets to a batch last notices a difference, and the others at their next post."""
+        """The worker that gets to a batch last notices a difference."""
         if not (self._is_common and self._is_identical):
             return
         self._samples = dict([*self._samples.items(), (place, _fingerprint_of(batches))][-_SAMPLES_MAX:])
         posted = _post(strategy, f"later batches of stream {self._number}", self._samples)
         columns = ([samples[place] for samples in posted if place in samples] for place in self._samples)
-        if not all(map(_are_alike, columns)):
-            self._is_common = self._save(strategy, False)
-            warn(
-                "different-streams",
-                "the workers' streams begin alike but then differ, so examples have been skipped; from here "
-                "on, each worker trains on all of its own stream",
+        if not all(_may_be_augmented(found[0], other) for found in columns for other in found[1:]):
+            raise refused(
+                "the workers' streams begin alike but then differ, so taking every n-th batch skips examples",
                 hint=if_script_joins(
                     _SPLIT_HINT, otherwise="give the workers the same stream, or no common batch"
                 ),
@@ -276,6 +293,17 @@ def _fingerprint_of(batches: list[Any]) -> Fingerprint:
 def _are_alike(batches: list[Fingerprint]) -> bool:
     """Equal labels are not enough: the halves of a dataset that is sorted by class have them too."""
     return all(_fingerprint.are_equal(batches[0], other) for other in batches[1:])
+
+
+def _may_be_augmented(first: Fingerprint, second: Fingerprint) -> bool:
+    """Whether two batches share an example or a column, such as their labels, that is not constant."""
+    if _fingerprint.are_equal(first, second):
+        return True
+    pairs = list(zip(first, second, strict=False))
+    if any(ours == theirs and len(set(ours)) >= min(len(ours), 2) for ours, theirs in pairs):
+        return True
+    rows = [[a == b for a, b in zip(*pair, strict=False)] for pair in pairs]
+    return any(map(all, zip(*rows, strict=False)))
 
 
 def _hold_the_same_draws(batches: list[Fingerprint]) -> bool:

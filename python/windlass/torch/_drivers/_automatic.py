@@ -18,6 +18,8 @@ from ..._runtime._launcher import launcher, worker_settings, world_size
 from .. import _compat, _patches, _registry, _validation
 from .._data._loader import PartitionedLoader
 from .._data._order import Division
+from .._exchange._events import TrainingEvents
+from .._exchange._training import Training
 from .._islands import _group, _sampling
 from .._islands._group import is_island
 from .._islands._loader import IslandLoader
@@ -40,6 +42,8 @@ class Automatic(Joined):
         self.has_guessed_length = False
         # The loaders that are yielding all of their data because the model is in evaluation mode.
         self._evaluating: list[PartitionedLoader] = []
+        # Whether one of them has yielded a batch since the last step, and whether one had before that step.
+        self._has_new_batch = self._had_new_batch = False
         self._is_site: bool = worker_settings()["is_site"]
         # The trainers that stop when this site's run ends.
         self._attached: weakref.WeakSet[Any] = weakref.WeakSet()
@@ -71,7 +75,9 @@ class Automatic(Joined):
     def _evaluate(self, loader: PartitionedLoader) -> Iterator[Any]:
         self._evaluating.append(loader)
         try:
-            yield from loader.read_all()
+            for batch in loader.read_all():
+                self._has_new_batch = True
+                yield batch
         finally:
             self._evaluating.remove(loader)
 
@@ -103,15 +109,27 @@ class Automatic(Joined):
             self.join_if_ready()
 
     def after_step(self, optimizer: Optimizer) -> None:
+        if (training := self.training) is not None and training.nested_steps == 1:
+            self._check_evaluating(training)
         super().after_step(optimizer)
+
+    def _check_evaluating(self, training: TrainingEvents) -> None:
+        """Raises `Refused` if the model's step is on a batch that every worker has."""
+        # A script may also keep a loop over its validation data open, and take a batch now and then.
+        is_in_eval_mode = not any(module.training for module in training.replica.modules)
+        follows_loop = self._has_new_batch and (is_in_eval_mode or self._had_new_batch)
+        self._has_new_batch, self._had_new_batch = False, self._has_new_batch
+        if not follows_loop or isinstance(training, Training) and training.batches:
+            return
         for loader in self._evaluating:
             loader.has_trained = True
-            warn(
-                "training-in-eval-mode",
-                "the script trains while its model is in evaluation mode, so every worker got all the data "
-                "of this epoch",
-                hint="call model.train() before the loop",
-            )
+            if loader.division is not Division.OWN and world_size() > 1:
+                raise refused(
+                    "the script trains in a loop that began with its model in evaluation mode, so every "
+                    "worker got all the data, and the epoch repeats each example",
+                    hint="call model.train() before the loop; to train in evaluation mode, call model.eval() "
+                    "inside it",
+                )
 
     def _new_optimizers(self) -> list[Optimizer]:
         return [optimizer for optimizer in _registry.optimizers() if optimizer not in self._seen]
