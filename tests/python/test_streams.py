@@ -354,6 +354,17 @@ def test_batches_of_any_type_are_told_apart_and_counted():
         assert examples_in(batch, 4) == 3, batch
 
 
+def test_a_batch_whose_rows_are_not_examples_counts_as_many_as_it_has():
+    import torch
+
+    from windlass.torch._steps import examples_in
+
+    time_first = [(torch.ones(steps, size, 2), torch.ones(size)) for steps in (3, 9) for size in (4, 2)]
+    assert [examples_in(batch, 4) for batch in time_first] == [4, 2, 4, 2]
+    assert examples_in(torch.ones(9, 4, 2), 4) == examples_in(torch.ones(30, 2), 4) == 4
+    assert examples_in((torch.ones(3, 4), torch.ones(3), torch.ones(4)), 4) == 3
+
+
 @pytest.mark.ci
 @requires("datasets")
 @pytest.mark.parametrize("flags", ["", pytest.param("--mode async", marks=pytest.mark.slow)])

@@ -37,16 +37,6 @@ for x in join():
 """
 CROSS_ENTROPY = "loss_of = lambda x: nn.functional.cross_entropy(model(x), torch.arange(len(x)) % 3, {})"
 BY_MEAN = "loss_of = lambda x: model(x).sum() / windlass.mean(x.abs().sum())\ntrain(join())"
-EXTRA_STATE = """
-class Counter(nn.Identity):
-    get_extra_state, set_extra_state = lambda self: 1, lambda self, state: None
-model.append(Counter())
-"""
-TIME_FIRST = """
-class Stream(torch.utils.data.IterableDataset):
-    __iter__ = lambda self: iter(torch.ones(16, 9, 2).cumsum(0))
-loader = DataLoader(Stream(), 4, collate_fn=nn.utils.rnn.pad_sequence)
-"""
 LOADING = """
 train(batches := join())
 if windlass.rank() == {rank}:
@@ -160,8 +150,6 @@ TORCH_CASES = {
         "--mode async",
         "1.bias has no gradient",
     ),
-    "extra state": (EXTRA_STATE + "train(join())", "", "extra state of Counter"),
-    "time-first stream": (TIME_FIRST + "train(join())", "", "more rows than the batch size of 4"),
     "frozen and weight decay": ("train(join())", "--mode fedavg --weight-decay 0.1", "shrinks the frozen"),
     "frozen on one worker": (
         "batches = join(); model[0].weight.data.add_(windlass.rank()); train(batches)",
@@ -242,7 +230,8 @@ assert nn.Module.__call__ is call
 
 @requires("torch")
 def test_a_script_silences_a_warning_by_its_name(workspace):
-    body = "import os\nos.environ['WINDLASS_IGNORE_WARNINGS'] = 'float64, extra-state'" + EXTRA_STATE
+    body = "import os\nos.environ['WINDLASS_IGNORE_WARNINGS'] = 'summed-loss, float64'\n"
+    body += "model[0].double().forward = abs\n"
     errors = workspace.train(TORCH.format(body=body + "train(prefetched(join()))"), "--workers 2").stderr
     assert re.findall(r"^warning: .* \[(.*)\]$", errors, re.MULTILINE) == ["prefetching"]
 

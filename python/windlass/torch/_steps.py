@@ -1,5 +1,6 @@
 """Derives a script's steps, with their examples and losses, from its backward passes and optimizer calls."""
 
+import itertools
 import weakref
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
@@ -9,7 +10,6 @@ import torch
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-from .._errors import warn
 from .._runtime._fingerprint import fields_of
 from .._state._devices import is_dtensor
 from .._state._replica import Loss
@@ -18,7 +18,7 @@ from . import _compat, _registry
 Closure = Callable[[], Any]
 
 _NESTING = (torch.Tensor, np.ndarray, Mapping, list, tuple)
-_DEPTH_MAX = 8
+_DEPTH_MAX, _COLUMNS_MAX = 8, 8
 
 
 class StepTracker:
@@ -140,32 +140,27 @@ def loss_of(tensors: Any) -> Loss | None:
 
 
 def examples_in(batch: Any, batch_size: int | None = None) -> int:
-    """Returns the length of a batch's first tensor or list. `batch_size` is that of its loader, if known."""
-    column, is_in_object = next(_columns(batch, _DEPTH_MAX), ((), False))
-    rows = column.shape[0] if isinstance(column, (torch.Tensor, np.ndarray)) else len(column) or 1
-    if not batch_size or rows <= batch_size:
-        return rows
-    # The tensors of an object, such as a batch of graphs, often have several rows per example.
-    if is_in_object:
-        return batch_size
-    warn(
-        "batch-dimension",
-        f"the first tensor of a batch has more rows than the batch size of {batch_size}, and Windlass counts "
-        "and weights each row as an example",
-        hint="if the rows are not examples, put a tensor with one row per example first",
-    )
-    return rows
+    """Returns the length of a batch's first tensor or list, and at most its loader's `batch_size`.
+
+    A batch of sequences or graphs may have several rows per example.
+    """
+    shapes = list(itertools.islice(_shapes(batch, _DEPTH_MAX), _COLUMNS_MAX if batch_size else 1))
+    rows, *others = shapes[0] if shapes else (1,)
+    # Labels show that the first dimension is time.
+    if others and (others[0],) in shapes and (rows,) not in shapes and others[0] <= (batch_size or 0):
+        return others[0]
+    return min(rows, batch_size or rows)
 
 
-def _columns(value: Any, depth: int, is_in_object: bool = False) -> Iterator[tuple[Any, bool]]:
-    """Yields the tensors of a batch, and its lists of strings, numbers or objects of one type."""
+def _shapes(value: Any, depth: int) -> Iterator[tuple[int, ...]]:
+    """Yields the shapes of a batch's tensors, and of its lists of strings, numbers or objects of one type."""
     if isinstance(value, torch.Tensor) and value.is_nested:
-        yield value.unbind(), is_in_object
+        yield (len(value.unbind()),)
     elif isinstance(value, (torch.Tensor, np.ndarray)):
         if value.ndim:
-            yield value, is_in_object
+            yield tuple(value.shape)
     elif isinstance(value, list) and len(set(map(type, value))) == 1 and not isinstance(value[0], _NESTING):
-        yield value, is_in_object
+        yield (len(value),)
     elif depth and not isinstance(value, (str, bytes, int, float)):
         for field in fields_of(value):
-            yield from _columns(field, depth - 1, is_in_object or not isinstance(value, _NESTING))
+            yield from _shapes(field, depth - 1)
