@@ -104,16 +104,19 @@ STEP = """
 """
 # The bias of the last layer is the first gradient. Its mean is the mean of the workers' factors.
 WATCHED = """
+    gradient = lambda: {gradient}
     def wait_for_mean(_):
         deadline = time.monotonic() + {seconds}
-        while last.bias.grad[0] != 6 and time.monotonic() < deadline:
+        while gradient()[0] != 6 and time.monotonic() < deadline:
             time.sleep(0.01)
         # With two arguments, the launcher's warning could appear between them in the log.
-        print("during the backward pass: " + str(float(last.bias.grad[0])))
+        print("during the backward pass: " + str(float(gradient()[0])))
     if step == 3:
         hidden.register_hook(wait_for_mean)
     (last(hidden).sum() * (1 + windlass.rank())).backward()
 """
+# Windlass notices only the first way to read a gradient.
+READ, UNNOTICED = "last.bias.grad", "torch.Tensor.grad.__get__(last.bias)"
 
 
 def test_unusual_backward_passes_match_one_process(workspace):
@@ -122,20 +125,32 @@ def test_unusual_backward_passes_match_one_process(workspace):
 
 @pytest.mark.parametrize(("flags", "seconds", "gradient"), [("", 100, 6.0), ("--no-overlap", 0.5, 4.0)])
 def test_a_mean_arrives_during_the_backward_pass(workspace, flags, seconds, gradient):
-    done = workspace.train(LOOP + WATCHED.format(seconds=seconds), f"--workers 2 {flags}")
+    workspace.train(LOOP + WATCHED.format(seconds=seconds, gradient=UNNOTICED), f"--workers 2 {flags}")
     assert f"during the backward pass: {gradient}" in workspace.log(0)
-    assert ("a hook read a gradient while" in done.stderr) == (not flags)
+
+
+def test_a_hook_that_reads_a_gradient_while_it_is_averaged_fails_the_run(workspace):
+    script = LOOP + WATCHED.format(seconds=0, gradient=READ)
+    errors = workspace.train(script, "--workers 2", code=5).stderr
+    assert "a hook read the gradient of 1.bias" in errors and "--no-overlap" in errors
+    workspace.train(script, "--workers 2 --no-overlap", run="later")
+    assert "during the backward pass: 4.0" in workspace.log(0, "later")
 
 
 def test_a_hook_that_always_reads_a_gradient_turns_overlap_off(workspace):
-    done = workspace.train(LOOP + WATCHED.format(seconds=0.3).replace("step == 3", "True"), "--workers 2")
+    done = workspace.train(
+        LOOP + WATCHED.format(seconds=0.3, gradient=READ).replace("step == 3", "True"), "--workers 2"
+    )
     assert workspace.log(0).count("during the backward pass: 4.0") == 4 and "warning" not in done.stderr
 
 
 @pytest.mark.slow
 def test_an_unused_parameter_does_not_hold_back_the_others(workspace):
     loop = LOOP.replace("optimizer =", "last.unused = nn.Parameter(torch.ones(3))\noptimizer =")
-    workspace.train(loop + WATCHED.format(seconds=30) + "assert last.unused.grad is None", "--workers 2")
+    workspace.train(
+        loop + WATCHED.format(seconds=30, gradient=UNNOTICED) + "assert last.unused.grad is None",
+        "--workers 2",
+    )
     assert "during the backward pass: 6.0" in workspace.log(0)
 
 

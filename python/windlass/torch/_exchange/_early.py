@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch.autograd.function import BackwardCFunction
 
-from ..._errors import refused, warn
+from ..._errors import refused
 from .._compat import may_have_gradient_hooks, owns_memory, version_of
 from .._patches import watching_gradients
 from .._transfer import mark_ready
@@ -16,6 +16,7 @@ from ._in_place import Exchange
 
 # A smaller model is exchanged in one or two chunks, so there is nothing to overlap.
 ELEMENTS_MIN = 1 << 18
+_NO_OVERLAP = "pass `--no-overlap`, which sends the gradients after the backward pass"
 
 # A parameter's gradient, and the version of that tensor.
 GradientState = tuple[torch.Tensor | None, int]
@@ -45,7 +46,7 @@ class EarlySending:
         """Runs a backward pass, and returns the exchange of these parameters if it has begun.
 
         Raises:
-            Refused: If a gradient changed after it was sent.
+            Refused: If a gradient changed after it was sent, or was read while its mean overwrote it.
         """
         is_small = sum(parameter.numel() for parameter in parameters.values()) <= ELEMENTS_MIN
         # A hook of the script may modify a gradient through `data`, which leaves no trace.
@@ -77,14 +78,15 @@ class EarlySending:
         if changed and backward.exchange is not None and min(changed) < backward.exchange.sent:
             raise refused(
                 f"the gradient of {names[min(changed)]} changed during backward() after it had been sent",
-                hint="pass `--no-overlap`, which sends the gradients after the backward pass",
+                hint=_NO_OVERLAP,
             )
-        if any(index < backward.reads.get(id(parameter), 0) for index, parameter in enumerate(tensors)):
-            warn(
-                "gradient-hook",
-                "a hook read a gradient while it was being averaged, so it saw undefined values in that step",
-                hint="pass `--no-overlap`, which sends the gradients after the backward pass",
-            )
+        for index, (name, parameter) in enumerate(parameters.items()):
+            was_sent = index < backward.reads.get(id(parameter), 0)
+            if was_sent and backward.exchange is not None and backward.exchange.is_in_place(index):
+                raise refused(
+                    f"a hook read the gradient of {name} while averaging left its elements undefined",
+                    hint=_NO_OVERLAP,
+                )
         self._is_enabled = not (changed or backward.reads)
         computed = backward.computed.keys() - unused
         self._observed.update(names[index] for index in computed)

@@ -48,6 +48,10 @@ class Exchange:
         if pieces := self._flatten(self._hand_over(count)):
             self._strategy.send_in_place(pieces)
 
+    def is_in_place(self, index: int) -> bool:
+        """Whether a gradient that has been sent is overwritten in the background, rather than by `finish`."""
+        return index in self._in_place.values()
+
     @torch.no_grad()
     def finish(self, optimizers: Sequence[torch.optim.Optimizer]) -> float:
         """Exchanges the other gradients and waits for all means. Returns this worker's part of the weight.
