@@ -219,42 +219,53 @@ def test_what_rows_cannot_follow_is_rejected():
     assert ids_of(table) == []
 
 
-def test_updates_that_miss_the_rows_get_a_warning(capsys, monkeypatch):
+def test_a_table_without_an_optimizer_gets_a_warning(capsys, monkeypatch):
     monkeypatch.setattr(windlass._errors, "_shown", set())
     model = torch.nn.Sequential(Embedding(dim=2), torch.nn.Linear(2, 1))
     step(model, torch.optim.SGD(model[1].parameters()), 1)
     assert "no optimizer has its parameter" in capsys.readouterr().err
+
+
+def test_an_edit_that_misses_the_rows_is_rejected():
+    model = torch.nn.Sequential(Embedding(dim=2), torch.nn.Linear(2, 1))
     average = torch.optim.swa_utils.AveragedModel(model)
     average(torch.tensor([1]))
-    assert capsys.readouterr().err == ""
     average.update_parameters(model)
-    average(torch.tensor([1]))
-    assert "has no effect on embedding tables" in capsys.readouterr().err
+    with pytest.raises(windlass.Refused, match="cannot reach its rows"):
+        average(torch.tensor([1]))
 
 
 @pytest.mark.parametrize("penalty", [torch.square, torch.abs, torch.norm])
-def test_a_penalty_on_the_parameters_gets_a_warning(capsys, monkeypatch, penalty):
-    monkeypatch.setattr(windlass._errors, "_shown", set())
+def test_a_penalty_on_the_parameters_is_rejected(penalty):
     table, ids = Embedding(dim=2), torch.tensor([1])
     (table(ids) * table(ids)).sum().backward()
-    assert capsys.readouterr().err == ""
-    (table(ids).sum() + sum(penalty(parameter).sum() for parameter in table.parameters())).backward()
-    assert "no effect on the table's rows" in capsys.readouterr().err
+    with pytest.raises(windlass.Refused, match="cannot reach its rows"):
+        (table(ids).sum() + sum(penalty(parameter).sum() for parameter in table.parameters())).backward()
 
 
-@pytest.mark.parametrize("how", ["resumes", "resets", "inherits"])
-def test_a_new_optimizer_that_inherits_the_state_of_rows_gets_a_warning(capsys, monkeypatch, how):
-    monkeypatch.setattr(windlass._errors, "_shown", set())
-    table = Embedding(dim=1, init_range=0)
+def test_a_padding_row_that_would_be_ignored_is_rejected_unless_a_table_saved_it():
+    with pytest.raises(windlass.Refused, match="padding_idx"):
+        Embedding.from_pretrained(torch.ones(3, 2), padding_idx=1)
+    table = Embedding(3, 2, padding_idx=1)
+    table.load_state_dict(Embedding.from_pretrained(torch.ones(3, 2)).state_dict())
+    assert table(torch.arange(3))[:, 0].tolist() == [1, 0, 1]
+
+
+@pytest.mark.parametrize("how", ["resumes", "resets", "has its own", "inherits"])
+def test_a_new_optimizer_cannot_inherit_the_state_of_rows(how):
+    table = Embedding(dim=1, init_range=0, optimizer="adagrad" if how == "has its own" else None)
     first, second = (torch.optim.Adagrad(table.parameters(), lr=0.25) for _ in range(2))
     step(table, first, 1)
     if how == "resumes":
         second.load_state_dict(first.state_dict())
     if how == "resets":
         table.load_state_dict({key: t for key, t in table.state_dict().items() if key != "optimizer_state"})
-    step(table, second, 1)
-    assert table(torch.tensor(1)).item() == pytest.approx(0.5 if how == "resets" else 0.4)
-    assert ("keep their optimizer state" in capsys.readouterr().err) == (how == "inherits")
+    if how == "inherits":
+        with pytest.raises(windlass.Refused, match="the optimizer is new"):
+            step(table, second, 1)
+    else:
+        step(table, second, 1)
+        assert table(torch.tensor(1)).item() == pytest.approx(0.5 if how == "resets" else 0.4)
 
 
 def test_a_table_that_was_pickled_under_the_released_module_names_loads():

@@ -110,7 +110,8 @@ class Table:
             name = {1: "row-adagrad", self.dim: "adagrad"}.get(tensors["optimizer_state"].shape[1], "adam")
             settings = settings | {"optimizer": default_optimizer(name)}
         self._build(settings, tensors)
-        self.has_optimizer_state = "optimizer_state" in tensors
+        # Whether an optimizer has changed the rows' state since they were loaded.
+        self.has_trained_state = False
         # Tells whether a restarted script has loaded the same rows as before.
         self.loaded_digest = _tree.digest(tensors[name] for name in ("seed", "ids", "weight"))
 

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from ..._errors import refused, warn
+from ..._errors import refused
 from ..._state._table import Ids, Rows
 from ..._windlass import sum_duplicates
 from .._compat import NO_BACKWARD_PASS, backward_pass_id
@@ -124,11 +124,11 @@ class RowGradients:
 def _check_only_looked_up(gradient: torch.Tensor) -> None:
     """Lookups give the proxy the gradient -0.0. A penalty on its zeros adds +0.0, which makes it +0.0."""
     if not gradient.signbit().all() or gradient.any():
-        warn(
-            "table-unaffected",
+        raise refused(
             "the loss uses the parameter of an embedding table, as a penalty over model.parameters() does, "
-            "which has no effect on the table's rows",
-            hint="pass weight_decay= to the table, or penalize the rows that it returns",
+            "which cannot reach its rows",
+            hint='skip the parameters whose names end with "proxy", and pass weight_decay= to the table or '
+            "penalize the rows that it returns",
         )
 
 

@@ -136,23 +136,16 @@ def _check_optimizer(module: TableModule, optimizer: Optimizer, group: Group) ->
 
 
 def _check_optimizer_state(module: TableModule, group: Group) -> None:
-    """With `nn.Embedding`, a new optimizer would start without state."""
-    table = module.table
-    had_state, table.has_optimizer_state = (
-        table.has_optimizer_state,
-        table.settings["optimizer"]["name"] != "sgd",
-    )
-    if (
-        had_state
-        and table.has_optimizer_state
-        and module.optimizer is None
-        and _HAS_STEPPED_TABLES not in group
-    ):
-        warn(
-            "table-unaffected",
-            "the rows of an embedding table keep their optimizer state, although the optimizer is new",
-            hint='to reset it, load the table\'s state_dict() without the key "optimizer_state"',
+    """With `nn.Embedding`, a new optimizer would start without state. Loaded state is meant to continue."""
+    table, name = module.table, module.table.settings["optimizer"]["name"]
+    is_new = module.optimizer is None and _HAS_STEPPED_TABLES not in group
+    if is_new and table.has_trained_state and name != "sgd":
+        raise refused(
+            "the optimizer is new, but the rows of an embedding table have the state of an earlier one",
+            hint='to reset that, load the table\'s state_dict() without the key "optimizer_state"; to '
+            f"continue from it, {choose_hint(name)}",
         )
+    table.has_trained_state = name != "sgd"
 
 
 def _check_for_untrained_tables() -> None:

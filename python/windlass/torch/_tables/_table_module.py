@@ -11,7 +11,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from ..._errors import refused, warn, with_hint
+from ..._errors import refused, with_hint
 from ..._state._table import OPTIMIZERS, TENSORS, Table, Tensors
 from .._compat import version_of
 from . import _arguments
@@ -114,6 +114,7 @@ class TableModule(nn.Module):
 
         Raises:
             ValueError: If the shapes do not match, or an id occurs twice.
+            Refused: If the row of `padding_idx` is not zero.
 
         Example:
             words = windlass.torch.Embedding.from_pretrained(vectors, freeze=False)
@@ -166,10 +167,11 @@ class TableModule(nn.Module):
         """Internal: checks the proxy, and prepares it for a backward pass."""
         proxy = self.proxy
         if version_of(proxy) != self._proxy_version or any(proxy.tolist()):
-            warn(
-                "table-unaffected",
-                "the script changes its parameters in place, which has no effect on embedding tables",
-                hint="rows change only through optimizer.step() and load_state_dict()",
+            raise refused(
+                "the script changed the parameter of an embedding table in place, as an initializer or a "
+                "moving average does, which cannot reach its rows",
+                hint='skip the parameters whose names end with "proxy", and set the rows with init_range=, '
+                "from_pretrained() or load_state_dict()",
             )
         if proxy.requires_grad and torch.is_grad_enabled():
             self.gradients.before_forward(proxy)
@@ -178,15 +180,16 @@ class TableModule(nn.Module):
         arrays = {
             k: (t.float() if t.is_floating_point() else t).numpy(force=True) for k, t in tensors.items()
         }
-        self.table.load(arrays)
-        if self.padding_idx is not None:
-            ids = arrays.get("ids", np.arange(len(arrays["weight"])))
-            if arrays["weight"][ids == self.padding_idx].any():
-                warn(
-                    "table-unaffected",
-                    "the loaded row of padding_idx is ignored, because that id always reads as zeros",
+        weight = arrays["weight"]
+        # A table's own `state_dict` has a seed, and has never used such a row.
+        if self.padding_idx is not None and "seed" not in arrays and weight.ndim:
+            ids = arrays.get("ids", np.arange(len(weight)))
+            if ids.shape == weight.shape[:1] and weight[ids == self.padding_idx].any():
+                raise refused(
+                    "the loaded row of padding_idx is not zero, but a table always reads that id as zeros",
                     hint="set the row to zero, or remove padding_idx=",
                 )
+        self.table.load(arrays)
 
     def _save_to_state_dict(self, destination: dict[str, Any], prefix: str, keep_vars: bool) -> None:
         if (row_format := _row_format.get()) != "none":
