@@ -65,6 +65,7 @@ def join(
             `"own"` keeps all buffers local.
         local: In federated modes, the names of the parameters and buffers that stay with this worker, such as
             `["head.*"]`, where `*` matches any text. They are never sent, but its final model has them.
+            A site also keeps the parameters of `optimizer` that are not part of `model`.
         evaluate: A function that takes `model` and returns an accuracy or a dict of metrics. A separate
             process calls it during training, in eval mode and with gradients disabled.
         validate: In federated modes, a function that takes `model` and returns its metrics on this

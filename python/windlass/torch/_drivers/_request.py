@@ -63,12 +63,10 @@ def start(
         _warn_about_extra_state(request.models)
     private = _privacy.wrappers_of([*request.optimizers, *replica.state.optimizers()])
     training = _start(request, link, replica, loader, bool(private))
-    if link.is_federated and not request.is_automatic and replica.shares_extra_parameters():
-        warn(
-            "extra-parameters",
-            "the optimizer has parameters outside the model that was passed to join(), and they are shared "
-            "too, unless local= selects them",
-            hint='pass the whole model, and add local=["head.*"] to keep a part named head at each site',
+    if link.is_federated and not request.is_automatic and set(replica.extra_names) - set(replica.local):
+        note(
+            "the optimizer has parameters outside the model that was passed to join(); this run shares them, "
+            "but in a study they stay at each site"
         )
     if private:
         training.privacy = _privacy.Privacy(link, private)
@@ -137,6 +135,14 @@ def _note_sparse_embeddings(models: list[nn.Module]) -> None:
             )
 
 
+def _local_patterns(request: Request, link: Launcher, replica: TorchReplica) -> str | Sequence[str]:
+    """Returns `local=`, and at a site also the parameters that were left out of `join`."""
+    patterns = [request.local] if isinstance(request.local, str) else request.local
+    if not link.is_site or request.is_automatic or not isinstance(patterns, Sequence):
+        return request.local
+    return [*patterns, *replica.extra_names]
+
+
 def _start(
     request: Request,
     link: Launcher,
@@ -178,7 +184,7 @@ def _start(
         validate=request.validate,
         optimizer=optimizer if share == "gradients" else None,
         resume=request.resume,
-        local=request.local,
+        local=_local_patterns(request, link, replica),
     )
     if isinstance(strategy, Average) and not is_island():
         return AverageTraining(strategy, replica)

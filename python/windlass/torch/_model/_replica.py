@@ -100,9 +100,10 @@ class TorchReplica(Replica):
         tensors, local = self._tensors() if self._averages_buffers else self.parameters(), set(self.local)
         return {name: tensor for name, tensor in tensors.items() if name not in local}
 
-    def shares_extra_parameters(self) -> bool:
-        """Whether any shared parameter belongs to an optimizer, but to none of the modules."""
-        return any(name not in self.local for name in self._extra)
+    @property
+    def extra_names(self) -> list[str]:
+        """The parameters that belong to an optimizer, but to none of the modules."""
+        return list(self._extra)
 
     def names_in(self, module: nn.Module, without: Collection[str] = ()) -> list[str]:
         """Returns the replica's names for a module's tensors, except for those with the given keys."""
