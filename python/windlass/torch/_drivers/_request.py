@@ -60,7 +60,6 @@ def start(
     _row_optim.configure(replica.table_modules, replica.state.optimizers())
     if link.rank == 0 and not link.is_evaluator:
         _note_sparse_embeddings(request.models)
-        _warn_about_extra_state(request.models)
     private = _privacy.wrappers_of([*request.optimizers, *replica.state.optimizers()])
     training = _start(request, link, replica, loader, bool(private))
     if link.is_federated and not request.is_automatic and set(replica.extra_names) - set(replica.local):
@@ -108,18 +107,6 @@ def _check_tables(request: Request) -> None:
     for applies, obstacle, hint in obstacles:
         if has_tables and applies:
             raise refused(f"embedding tables cannot be used with {obstacle}", hint=hint)
-
-
-@diagnostic()
-def _warn_about_extra_state(models: list[nn.Module]) -> None:
-    for module in (module for model in models for module in model.modules()):
-        if type(module).get_extra_state is not nn.Module.get_extra_state:
-            warn(
-                "extra-state",
-                f"the extra state of {type(module).__name__} is neither synchronized nor restored after a "
-                "restart",
-                hint="keep whatever training changes in buffers",
-            )
 
 
 @diagnostic()

@@ -20,11 +20,13 @@ from .. import _registry
 from .._compat import COMPILED_PREFIX, mark_stepped
 from .._tables._table_module import TableModule, by_proxy, saving_rows
 from .._transfer import download, upload
-from . import _measures
+from . import _extra_state, _measures
 from ._state import TrainingState
 
 # A sample has up to this many elements from each of up to this many parameters.
 _SAMPLE_SIZE = 8
+# A key among the generators of a worker's own state.
+_EXTRA_STATE = "extra state"
 _NUMPY_FLOATS = (torch.float16, torch.float32, torch.float64, torch.complex64, torch.complex128)
 
 
@@ -263,15 +265,18 @@ class TorchReplica(Replica):
     def own_state(self) -> Any:
         shared = self._shared_tensors()
         buffers = {name: buffer for name, buffer in self._buffers().items() if name not in shared}
-        return buffers, {key: generator.get_state() for key, generator in _loader_generators().items()}
+        own: dict[Any, Any] = {key: generator.get_state() for key, generator in _loader_generators().items()}
+        # It may depend on this worker's data. The copy in `shared_state` serves a new worker.
+        return buffers, own | {_EXTRA_STATE: _extra_state.capture(self.modules)}
 
     def load_own_state(self, state: Any) -> None:
-        buffers, generators, *_ = state
+        buffers, own, *_ = state
+        _extra_state.restore(self.modules, own.get(_EXTRA_STATE, {}))
         for name, saved in buffers.items():
             self._buffers()[name].data.copy_(saved)
         for key, generator in _loader_generators().items():
-            if key in generators:
-                _own_generators.set_state(generator, generators[key])
+            if key in own:
+                _own_generators.set_state(generator, own[key])
 
     def load_released_state(self, file: Path, steps: int) -> None:
         self.state.restore_released(file, steps)

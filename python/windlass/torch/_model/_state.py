@@ -16,6 +16,7 @@ from .. import _registry
 from .._noise_schedule import NoiseSchedule, scheduler_types
 from .._privacy import wrappers_of
 from .._transfer import download
+from . import _extra_state
 
 if TYPE_CHECKING:
     from ._replica import TorchReplica
@@ -73,7 +74,7 @@ class TrainingState:
         return {(*key, keys[index + 1 :].count(key)): value for index, (key, value) in enumerate(found)}
 
     def capture(self) -> dict[str, Any]:
-        """Returns the state of these objects, and which parts of the model are being trained."""
+        """Returns the state of these objects, the model's extra state, and which of its parts are trained."""
         self.is_busy = True
         try:
             objects = {
@@ -89,6 +90,7 @@ class TrainingState:
                 k: _group_names(o, names) for k, o in self._objects().items() if isinstance(o, Optimizer)
             },
             "steps": self._steps,
+            "extra": _extra_state.capture(self._replica.modules),
             "has_epoch_schedulers": any(
                 not self.steps_with_optimizer(scheduler)
                 for optimizer in self.optimizers()
@@ -128,9 +130,10 @@ class TrainingState:
         modules = [module for root in self._replica.modules for module in root.modules()]
         for module, is_training in zip(modules, state["training"], strict=False):
             module.training = is_training
+        _extra_state.restore(self._replica.modules, state.get("extra", {}))
 
     def rewind(self, state: dict[str, Any], steps: int) -> None:
-        """Restores only the optimizers' moments, and advances the schedulers from their beginning."""
+        """Restores only the optimizers' moments and the extra state, and advances the schedulers from 0."""
         objects = self._objects()
         for key in state["objects"].keys() & objects.keys():
             value, (state_dict, _, steps_with_optimizer) = objects[key], state["objects"][key]
@@ -138,6 +141,7 @@ class TrainingState:
                 _advance([value], steps)
             elif isinstance(value, Optimizer) and state_dict["state"]:
                 _devices.load_state_dict(value, value.state_dict() | {"state": state_dict["state"]})
+        _extra_state.restore(self._replica.modules, state.get("extra", {}))
         self._steps = steps
 
     def restore_released(self, file: Path, steps: int) -> None:

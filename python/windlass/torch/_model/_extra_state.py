@@ -1,0 +1,43 @@
+"""Captures and restores what modules keep outside their tensors, through `get_extra_state`."""
+
+from collections.abc import Sequence
+from typing import Any
+
+from torch import nn
+
+from ..._errors import warn
+from ..._state import _devices, _tree
+
+
+def capture(roots: Sequence[nn.Module]) -> dict[str, Any]:
+    """Returns the extra state of each module that has one. State that cannot be saved is omitted."""
+    states = {}
+    for name, module in _owners(roots).items():
+        try:
+            states[name] = _tree.serialize(module.get_extra_state())
+        except TypeError as error:
+            warn(
+                "unsaved-state",
+                f"the extra state of {type(module).__name__} cannot be saved ({error}), so a restart "
+                "resets it",
+                hint="return only tensors, numbers and containers from get_extra_state()",
+            )
+    return states
+
+
+def restore(roots: Sequence[nn.Module], states: dict[str, Any]) -> None:
+    """Restores the result of `capture`."""
+    for name, module in _owners(roots).items():
+        if name in states:
+            module.set_extra_state(_devices.place(_tree.loads(states[name]), None))
+
+
+def _owners(roots: Sequence[nn.Module]) -> dict[str, nn.Module]:
+    """As in `load_state_dict`, the state of a module without `set_extra_state` is not restored."""
+    return {
+        f"{index}.{name}": module
+        for index, root in enumerate(roots)
+        for name, module in root.named_modules()
+        if type(module).get_extra_state is not nn.Module.get_extra_state
+        and type(module).set_extra_state is not nn.Module.set_extra_state
+    }
