@@ -6,12 +6,13 @@ use std::path::Path;
 use windlass_common::exit::Exit;
 use windlass_common::plan::Plan;
 
+use super::cgroup;
 use crate::config::{MemoryFloor, ModelSpec};
 use crate::error::{Failure, Outcome};
 use crate::ui::format::{bytes, pluralize};
 use crate::ui::remark;
 
-/// The memory of this node in bytes, including swap space.
+/// The memory of this node in bytes, including the swap space that this process may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct NodeMemory {
     /// What this process and its children may use at most.
@@ -86,54 +87,70 @@ impl NodeMemory {
             let kibibytes = info.lines().find_map(|line| line.strip_prefix(name)?.strip_suffix("kB"))?;
             Some(1024 * kibibytes.trim().parse::<u64>().ok()?)
         };
-        let physical = cgroup_limit(root).unwrap_or(u64::MAX).min(field("MemTotal:")?);
-        let available = field("MemAvailable:")?.min(physical) + field("SwapFree:")?;
-        Some(Self { limit: physical + field("SwapTotal:")?, available })
+        let limits = cgroup::Limits::read(root);
+        let usable =
+            |memory: u64, swap: u64| (memory.min(limits.memory) + swap.min(limits.swap)).min(limits.both);
+        Some(Self {
+            limit: usable(field("MemTotal:")?, field("SwapTotal:")?),
+            available: usable(field("MemAvailable:")?, field("SwapFree:")?),
+        })
     }
-}
-
-/// The lowest memory limit of this process's control group and its ancestors, which containers and Slurm jobs set.
-fn cgroup_limit(root: &Path) -> Option<u64> {
-    let groups = fs::read_to_string(root.join("proc/self/cgroup")).ok()?;
-    let limit = |line: &str| {
-        let (controllers, group) = line.split_once(':')?.1.split_once(":/")?;
-        let (mount, file) = match controllers {
-            "" => ("sys/fs/cgroup", "memory.max"),
-            "memory" => ("sys/fs/cgroup/memory", "memory.limit_in_bytes"),
-            _ => return None,
-        };
-        let read = |group: &Path| fs::read_to_string(root.join(mount).join(group).join(file)).ok();
-        Path::new(group).ancestors().filter_map(|group| read(group)?.trim().parse().ok()).min()
-    };
-    groups.lines().filter_map(limit).min()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn the_limit_is_the_lowest_of_the_machine_and_its_control_groups() {
+    /// The limit and the available memory in KiB, on a node with 100 KiB of memory, 8 KiB of swap, and these files.
+    fn read(groups: &str, files: &[(&str, &str)]) -> (u64, u64) {
         let root = tempfile::tempdir().unwrap();
         let write = |path: &str, text: &str| {
             let path = root.path().join(path);
             fs::create_dir_all(path.parent().unwrap()).unwrap();
-            fs::write(path, text).unwrap();
+            fs::write(path, format!("{text}\n")).unwrap();
         };
-        let read = || NodeMemory::read(root.path()).map(|node| (node.limit, node.available));
-        assert_eq!(read(), None);
-        write("proc/meminfo", "MemTotal:  100 kB\nMemAvailable:  60 kB\nSwapTotal:  8 kB\nSwapFree:  4 kB\n");
-        assert_eq!(read(), Some((108 << 10, 64 << 10)));
+        assert_eq!(NodeMemory::read(root.path()), None);
+        write("proc/meminfo", "MemTotal:  100 kB\nMemAvailable:  60 kB\nSwapTotal:  8 kB\nSwapFree:  4 kB");
+        write("proc/self/cgroup", groups);
+        files.iter().for_each(|(path, text)| write(&format!("sys/fs/cgroup/{path}"), text));
+        let node = NodeMemory::read(root.path()).unwrap();
+        (node.limit >> 10, node.available >> 10)
+    }
 
-        write("proc/self/cgroup", "0::/job/step\n");
-        write("sys/fs/cgroup/job/step/memory.max", "max\n");
-        assert_eq!(read(), Some((108 << 10, 64 << 10)));
-        write("sys/fs/cgroup/job/memory.max", "51200\n");
-        assert_eq!(read(), Some((58 << 10, 54 << 10)));
+    #[test]
+    fn cgroup_v2_limits_memory_and_swap_separately() {
+        let (group, memory) = ("0::/job/step", ("job/memory.max", "51200"));
+        assert_eq!(read("", &[]), (108, 64));
+        assert_eq!(read(group, &[("job/step/memory.max", "max")]), (108, 64));
+        assert_eq!(read(group, &[memory, ("job/step/memory.swap.max", "max")]), (58, 54));
+        assert_eq!(read(group, &[memory, ("job/step/memory.swap.max", "0")]), (50, 50));
+        assert_eq!(
+            read(group, &[("job/step/memory.max", "10240"), ("job/memory.swap.max", "6144")]),
+            (16, 14)
+        );
+        assert_eq!(read("0::/", &[("memory.swap.max", "0")]), (100, 60));
+    }
 
-        // In a container of cgroup v1, the group is mounted as the root.
-        write("proc/self/cgroup", "5:cpu:/docker/a\n4:memory:/docker/a\n");
-        write("sys/fs/cgroup/memory/memory.limit_in_bytes", "10240\n");
-        assert_eq!(read(), Some((18 << 10, 14 << 10)));
+    #[test]
+    fn cgroup_v1_limits_memory_and_its_sum_with_swap() {
+        let (groups, memory) =
+            ("5:cpu:/b\n4:memory,pids:/a\n0::/", ("memory/a/memory.limit_in_bytes", "10240"));
+        assert_eq!(read(groups, &[memory]), (18, 14));
+        assert_eq!(read(groups, &[memory, ("memory/a/memory.memsw.limit_in_bytes", "10240")]), (10, 10));
+        assert_eq!(read(groups, &[memory, ("memory/memory.memsw.limit_in_bytes", "16384")]), (16, 14));
+    }
+
+    #[test]
+    fn a_container_has_the_limits_of_the_groups_above_and_below_its_own() {
+        // The container's group is mounted as the root, but /proc has the whole path.
+        assert_eq!(read("4:memory:/docker/a", &[("memory/memory.limit_in_bytes", "10240")]), (18, 14));
+        assert_eq!(
+            read("0::/docker/a/job", &[("memory.max", "51200"), ("job/memory.max", "10240")]),
+            (18, 14)
+        );
+        let stat = "cache 0\nhierarchical_memory_limit 10240\nhierarchical_memsw_limit 12288";
+        assert_eq!(read("4:memory:/pod/a", &[("memory/memory.stat", stat)]), (12, 12));
+        // This process is outside the group that is mounted.
+        assert_eq!(read("0::/../other", &[("memory.max", "10240")]), (108, 64));
     }
 }

@@ -3,6 +3,7 @@
 //! [`prepare()`] makes the plan and the run directory, and `PreparedRun::execute` trains. Under `windlass join`,
 //! rank 0 does both, and the other ranks [`follow`] it.
 
+mod cgroup;
 pub(crate) mod checkpoint_request;
 mod children;
 mod execute;
