@@ -86,7 +86,6 @@ impl Member {
         let key = files::load_or_generate_key(&directory.join(format!("private/{}.key", invitation.number)))?;
         let run = files::read_small(&directory.join(RUN_FILE)).unwrap_or_else(|_| DEFAULT_RUN.into());
         let directory = std::path::absolute(directory).map_err(StudyError::reading(directory))?;
-        via.warn_about_proxy(&invitation.address, notify);
         Ok(Self {
             invitation,
             directory,

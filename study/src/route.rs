@@ -9,7 +9,6 @@ use windlass_transport::{
     CongestionControl, Connection, Endpoint, Identity, Limits, Role, TransportError, resolve_all,
 };
 
-use crate::Notify;
 use crate::error::StudyError;
 
 /// How long UDP may go without a response before a site uses the tunnel.
@@ -58,15 +57,6 @@ impl Route {
 }
 
 impl Via {
-    /// Warns if the environment names a proxy for `host:port` that is skipped because it is not supported.
-    pub fn warn_about_proxy(self, address: &str, notify: Notify) {
-        if self != Self::Udp
-            && let ProxySetting::Ignored(problem) = ProxySetting::from_environment(address)
-        {
-            notify(&format!("warning: {problem}; connecting without a proxy [ignored-proxy]"));
-        }
-    }
-
     /// Whether UDP and the tunnel are tried.
     fn candidates(self, proxy: &ProxySetting) -> (bool, bool) {
         match self {

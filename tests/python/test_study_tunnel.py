@@ -114,14 +114,15 @@ def test_unencoded_accounts_ports_in_no_proxy_and_unsupported_proxies(invited):
     assert "proxy" not in check(invited, HTTPS_PROXY=url, NO_PROXY=invited.address)[0]
 
     socks = url.replace("http:", "socks5:")
-    stages, done = check(invited, ALL_PROXY=socks)
-    assert stages["UDP"] == "ok" and "warning: ALL_PROXY has the scheme socks5://" in done.stderr
+    stages, done = check(invited, code=4, ALL_PROXY=socks)
+    assert "UDP" not in stages and "ALL_PROXY has the scheme socks5://" in done.stdout
     assert "https_proxy has the scheme socks5://" in check(invited, code=4, https_proxy=socks)[1].stdout
     check(invited, "--via", "udp", https_proxy=socks)
     error = invited.site(0, env={"HTTPS_PROXY": f"{url}x"}).finish(2).stderr
     assert "HTTPS_PROXY has an invalid host or port" in error and "secret" not in error
-    output = invited.site(0, env={"ALL_PROXY": socks}).finish().stderr
-    assert output.count("ALL_PROXY") == 1 and "over UDP" in output and "secret@" not in output
+    error = invited.site(0, env={"ALL_PROXY": socks}).finish(2).stderr
+    assert "ALL_PROXY has the scheme socks5://" in error and "NO_PROXY" in error and "secret@" not in error
+    assert "over UDP" in invited.site(0, env={"ALL_PROXY": socks, "NO_PROXY": HOST}).finish().stderr
 
 
 def test_any_2xx_opens_the_tunnel_and_a_refusal_shows_its_status(invited):

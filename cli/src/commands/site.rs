@@ -10,7 +10,7 @@ use crate::config::requires_script;
 use crate::error::{Failure, Outcome};
 use crate::launcher::signals::Interrupts;
 use crate::launcher::study::{failure, load_invitation, site};
-use crate::ui::{print, remark};
+use crate::ui::print;
 
 /// Runs `windlass site`.
 pub(super) async fn run(flags: SiteFlags) -> Outcome<()> {
@@ -39,7 +39,6 @@ pub(super) async fn run(flags: SiteFlags) -> Outcome<()> {
 /// Prints the result of each stage of connecting.
 async fn check(invitation: &Invitation, directory: &Path, flags: &SiteFlags) -> Outcome<()> {
     let via = Via::from(flags.via);
-    via.warn_about_proxy(&invitation.address, remark);
     let stages = match Member::identity_in(invitation, directory) {
         Ok(identity) => check_route(&invitation.address, &identity, via).await,
         Err(error) => vec![Stage { name: "identity", result: Err(error.to_string()) }],

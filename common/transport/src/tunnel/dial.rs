@@ -137,7 +137,7 @@ async fn open(
     token: u128,
 ) -> Result<WebSocketStream<TlsStream<TcpStream>>, TunnelError> {
     let proxy = match ProxySetting::from_environment(host_port) {
-        ProxySetting::Direct | ProxySetting::Ignored(_) => None,
+        ProxySetting::Direct => None,
         ProxySetting::Through(proxy) => Some(proxy),
         ProxySetting::Invalid(problem) => return Err(TunnelError::Proxy(problem)),
     };

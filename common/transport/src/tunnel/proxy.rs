@@ -17,9 +17,7 @@ pub enum ProxySetting {
     Direct,
     /// This proxy applies.
     Through(Proxy),
-    /// `ALL_PROXY` cannot be used, for this reason. It is often meant for other programs, so no proxy applies.
-    Ignored(String),
-    /// `HTTPS_PROXY` cannot be used, for this reason.
+    /// The variable that applies cannot be used, for this reason.
     Invalid(String),
 }
 
@@ -40,7 +38,7 @@ impl ProxySetting {
 
     /// Whether the server is reached without a proxy.
     pub fn is_direct(&self) -> bool {
-        matches!(self, Self::Direct | Self::Ignored(_))
+        matches!(self, Self::Direct)
     }
 
     fn from_variables(host_port: &str, value_of: impl Fn(&str) -> Option<String>) -> Self {
@@ -54,17 +52,12 @@ impl ProxySetting {
         {
             return Self::Direct;
         }
-        if let Some((variable, url)) = first_set(["https_proxy", "HTTPS_PROXY"]) {
-            let hint = "use the form http://USER:PASSWORD@HOST:PORT, or add the server to NO_PROXY";
-            let invalid = |problem| Self::Invalid(format!("{problem}; hint: {hint}"));
-            return Proxy::parse(variable, url.trim()).map_or_else(invalid, Self::Through);
-        }
-        match first_set(["all_proxy", "ALL_PROXY"]) {
-            Some((variable, url)) => {
-                Proxy::parse(variable, url.trim()).map_or_else(Self::Ignored, Self::Through)
-            }
-            None => Self::Direct,
-        }
+        let proxy =
+            first_set(["https_proxy", "HTTPS_PROXY"]).or_else(|| first_set(["all_proxy", "ALL_PROXY"]));
+        let Some((variable, url)) = proxy else { return Self::Direct };
+        let hint = "use the form http://USER:PASSWORD@HOST:PORT, or add the server to NO_PROXY";
+        let invalid = |problem| Self::Invalid(format!("{problem}; hint: {hint}"));
+        Proxy::parse(variable, url.trim()).map_or_else(invalid, Self::Through)
     }
 }
 
@@ -163,6 +156,15 @@ mod tests {
         ] {
             covering.split(' ').for_each(|entry| assert!(exempts(entry, server), "{entry}"));
             others.split(' ').for_each(|entry| assert!(!exempts(entry, server), "{entry}"));
+        }
+    }
+
+    #[test]
+    fn an_unusable_proxy_is_never_bypassed() {
+        for variable in ["https_proxy", "HTTPS_PROXY", "all_proxy", "ALL_PROXY"] {
+            let value_of = |name: &str| (name == variable).then(|| "socks5://proxy:1080".to_owned());
+            let setting = ProxySetting::from_variables("fl.example.org:443", value_of);
+            assert!(matches!(&setting, ProxySetting::Invalid(problem) if problem.starts_with(variable)));
         }
     }
 
