@@ -323,3 +323,22 @@ def test_join_rejects_changed_cohort_flags_on_resume(workspace):
     ]:
         for node in workspace.join(FEDERATED, f"{common} {flags}", nodes=3):
             assert changed in node.finish(2).stderr
+
+
+def test_the_next_command_removes_the_keys_of_a_killed_run_but_not_of_a_live_one(workspace):
+    temporary = workspace.path / "tmp"
+    temporary.mkdir()
+    env = {"TMPDIR": str(temporary)}
+    # This worker never joins, so its key stays in place.
+    worker = workspace.path / "worker"
+    worker.write_text("#!/bin/sh\nwhile kill -0 $PPID; do sleep 0.1; done\n")
+    worker.chmod(0o755)
+    command = f"windlass train --workers 1 --variable w:4 --examples 8 --worker-program {worker}"
+    launcher = workspace.start(*command.split(), env=env)
+    launcher.until(lambda: list(temporary.glob("*/worker-0.pem")))
+    workspace.run("windlass", "completions", "bash", env=env)
+    launcher.kill()
+    launcher.wait()
+    assert list(temporary.glob("*/worker-0.pem"))
+    workspace.run("windlass", "completions", "bash", env=env)
+    assert not list(temporary.iterdir())

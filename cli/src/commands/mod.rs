@@ -30,10 +30,12 @@ use windlass_common::exit::Exit;
 use crate::args::{BenchCommand, Command, Given};
 use crate::config::{RunConfig, check_command};
 use crate::error::{OrExit, Outcome};
+use crate::hosts::PrivateDirectory;
 use crate::launcher::script::worker_processes;
 
 /// Runs a subcommand. `started` is when the program started.
 pub(crate) fn run(command: Command, given: Given, started: SystemTime) -> Outcome<()> {
+    PrivateDirectory::remove_abandoned();
     match command {
         Command::Train(flags) => {
             let train = async |cluster| {

@@ -3,7 +3,6 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use tempfile::TempDir;
 use windlass_common::exit::Exit;
 use windlass_study::{Kind, Member, Via};
 use windlass_transport::Identity;
@@ -12,6 +11,7 @@ use windlass_worker::observer::{Observer, StatusEvent, StatusStream};
 
 use super::mirror::RunMirror;
 use crate::error::{Failure, OrExit, Outcome};
+use crate::hosts::PrivateDirectory;
 use crate::launcher::study::{failure, load_invitation};
 use crate::run_dir::RUNS;
 use crate::run_dir::discovery::RunDiscovery;
@@ -32,7 +32,7 @@ struct RemoteStudy {
     /// The file in which the member keeps its route to the server.
     address: String,
     identity: Identity,
-    temporary: TempDir,
+    temporary: PrivateDirectory,
 }
 
 struct WatchedRun {
@@ -46,7 +46,7 @@ impl Viewer {
     pub(crate) async fn connect(invitation: &Path) -> Outcome<Self> {
         let invitation = load_invitation(invitation, Kind::Viewer)?;
         let (identity, temporary) =
-            (invitation.identity().map_err(failure)?, tempfile::tempdir().or_exit(Exit::System)?);
+            (invitation.identity().map_err(failure)?, PrivateDirectory::create().or_exit(Exit::System)?);
         let mut member =
             Member::open(invitation, temporary.path(), (Via::Auto, false), remark).map_err(failure)?;
         let study = RemoteStudy { address: member.address_file().display().to_string(), identity, temporary };

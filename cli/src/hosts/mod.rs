@@ -23,6 +23,7 @@ mod keys;
 mod link;
 mod local_process;
 mod message;
+mod private_directory;
 mod scratch;
 mod selection;
 
@@ -31,4 +32,5 @@ pub(crate) use hardware::{Hardware, host_and_port, hostname, note_small_buffers}
 pub(crate) use keys::UnnamedKeys;
 pub(crate) use local_process::{LocalProcess, SignalScope};
 pub(crate) use message::{Command, FIRST_PORT, PORTS};
+pub(crate) use private_directory::PrivateDirectory;
 pub(crate) use scratch::ScratchDirectory;

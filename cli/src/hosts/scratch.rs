@@ -1,13 +1,11 @@
 //! Provides a private temporary directory whose path is short enough for Unix sockets.
 
-use std::fs::Permissions;
-use std::io;
-use std::os::unix::fs::{PermissionsExt, symlink};
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
-use tempfile::TempDir;
 use windlass_common::exit::Exit;
 
+use super::PrivateDirectory;
 use crate::error::{Failure, OrExit, Outcome};
 
 /// The limit on macOS. Linux allows 107.
@@ -23,8 +21,8 @@ const SHORT_PARENTS: [&str; 3] = ["/tmp", "/var/tmp", "/dev/shm"];
 #[derive(Debug)]
 pub(crate) struct ScratchDirectory {
     path: PathBuf,
-    _link_parent: Option<TempDir>,
-    _directory: TempDir,
+    _link_parent: Option<PrivateDirectory>,
+    _directory: PrivateDirectory,
 }
 
 impl ScratchDirectory {
@@ -38,13 +36,15 @@ impl ScratchDirectory {
     }
 
     fn create_in(parent: &Path) -> Outcome<Self> {
-        let directory = create_private(parent)
+        let directory = PrivateDirectory::create_in(parent)
             .or_fail(Exit::System, "could not create a temporary directory")
             .map_err(|failure| failure.with_hint("set TMPDIR to a writable directory"))?;
         if directory.path().as_os_str().len() + 1 + SOCKET_NAME_BYTES_MAX <= SOCKET_PATH_BYTES_MAX {
             return Ok(Self { path: directory.path().to_owned(), _link_parent: None, _directory: directory });
         }
-        for link_parent in SHORT_PARENTS.iter().flat_map(|parent| create_private(Path::new(parent))) {
+        for link_parent in
+            SHORT_PARENTS.iter().flat_map(|parent| PrivateDirectory::create_in(Path::new(parent)))
+        {
             let path = link_parent.path().join("scratch");
             if symlink(directory.path(), &path).is_ok() {
                 return Ok(Self { path, _link_parent: Some(link_parent), _directory: directory });
@@ -56,13 +56,10 @@ impl ScratchDirectory {
     }
 }
 
-fn create_private(parent: &Path) -> io::Result<TempDir> {
-    tempfile::Builder::new().prefix("windlass-").permissions(Permissions::from_mode(0o700)).tempdir_in(parent)
-}
-
 #[cfg(test)]
 mod tests {
     use std::fs;
+    use std::os::unix::fs::PermissionsExt;
     use std::os::unix::net::UnixListener;
 
     use super::*;

@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use tempfile::TempDir;
 use windlass_common::exit::Exit;
 use windlass_common::ids::{ServerId, WorkerId};
 use windlass_transport::{Identity, Role, RunAuthority};
 
 use crate::error::{OrExit, Outcome};
+use crate::hosts::PrivateDirectory;
 use crate::run_dir;
 
 /// The directory within a shared run directory that holds the identities until the run is complete.
@@ -27,9 +27,9 @@ pub(crate) enum Identities {
     /// Those of a run with a single launcher.
     ///
     /// Run directories get copied and shared, so these private keys go in a temporary directory instead. Each file
-    /// exists from the start of its process until all processes have joined. If the launcher is killed, the keys
-    /// that remain are useless, because the run ends with it.
-    Temporary { directory: TempDir, all: Vec<Identity> },
+    /// exists from the start of its process until all processes have joined. If the launcher is killed, the next
+    /// command removes the keys that remain.
+    Temporary { directory: PrivateDirectory, all: Vec<Identity> },
     /// Files that exist for as long as the run lasts.
     Files(BTreeMap<Role, PathBuf>),
 }
@@ -37,10 +37,7 @@ pub(crate) enum Identities {
 impl Identities {
     /// Creates the identities of a run on this machine, and one with which the launcher observes it.
     pub(super) fn temporary(name: &str, servers: u32, workers: u32) -> Outcome<(Self, Identity)> {
-        let directory = tempfile::Builder::new()
-            .prefix("windlass-")
-            .permissions(fs::Permissions::from_mode(0o700))
-            .tempdir()
+        let directory = PrivateDirectory::create()
             .or_fail(Exit::System, "could not create a directory for the run's identities")?;
         let authority = RunAuthority::new(name).or_exit(Exit::System)?;
         let all = roles(servers, workers).map(|role| authority.issue(role)).collect::<Result<_, _>>();
@@ -153,6 +150,8 @@ pub(crate) fn file(directory: &Path, role: Role) -> PathBuf {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
     use super::*;
 
     fn mode(path: &Path) -> u32 {
