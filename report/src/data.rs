@@ -317,7 +317,7 @@ pub struct RunResult {
     pub learned_nothing: bool,
     /// Descriptions of the measurements that the run did not record.
     pub missing: Vec<String>,
-    /// The best test accuracy over all evaluations, from 0 to 1.
+    /// The best accuracy over all evaluations, from 0 to 1. They select it, so it is not a test result.
     #[serde(deserialize_with = "number_or_null")]
     pub best_accuracy: f64,
     /// Mean staleness of the applied pushes, in versions.

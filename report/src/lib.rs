@@ -90,6 +90,17 @@ mod tests {
     }
 
     #[test]
+    fn the_best_evaluation_is_a_final_result_only_if_it_is_not_of_the_test_set() {
+        for (evaluated_on, is_shown) in [(EvaluationSet::Test, false), (EvaluationSet::Validation, true)] {
+            let mut comparison = Comparison { evaluated_on, ..sample::comparison(2, 2) };
+            for run in comparison.modes.iter_mut().flat_map(|mode| &mut mode.runs) {
+                run.outcome = Outcome::Completed;
+            }
+            assert_eq!(html(&comparison).contains(">best accuracy<"), is_shown);
+        }
+    }
+
+    #[test]
     fn a_script_that_reports_only_a_loss_shows_no_accuracy_and_no_placeholders() {
         // With a single evaluation of equal loss, the vertical axis has no range.
         for evaluations in [1, 49] {

@@ -5,7 +5,7 @@
 
 use windlass_common::metric::{ACCURACY, AUC, LOG_LOSS, LOSS, Metric};
 
-use crate::data::{Comparison, Cost, Outcome, RunResult};
+use crate::data::{Comparison, Cost, EvaluationSet, Outcome, RunResult};
 use crate::format::{Unit, format_mean, format_value, with_commas};
 use crate::metric::{describe_goal, format_metric, metric_label, unit_of};
 use crate::privacy;
@@ -210,6 +210,8 @@ fn final_results_table(comparison: &Comparison, all: &[Series]) -> Option<Table>
         Column::right("staleness p95", 6),
         Column::right("idle", 3),
     ]);
+    // The best of many evaluations on the test set is not a test result.
+    let shows_best = !matches!(comparison.evaluated_on, EvaluationSet::Test | EvaluationSet::Mixed);
     let idle = |run: &RunResult| mean(&run.idle_share).map_or(f64::NAN, |mean| mean.value);
     let cells = |one: &Series| {
         let at_end = |unit, field: &dyn Fn(&Cost) -> f64| match one.mean_at_end(field) {
@@ -221,7 +223,10 @@ fn final_results_table(comparison: &Comparison, all: &[Series]) -> Option<Table>
         cells.extend(metrics.iter().map(|metric| at_end(unit_of(metric), &|cost| cost.value(metric))));
         cells.extend(privacy::cells(one, all));
         cells.extend([
-            format_mean(unit_of(ranking), one.mean_over_completed(|run| run.best(ranking))),
+            only_if(
+                shows_best,
+                format_mean(unit_of(ranking), one.mean_over_completed(|run| run.best(ranking))),
+            ),
             at_end(Unit::Seconds, &|cost| cost.seconds),
             at_end(Unit::Count, &|cost| cost.gradient_evaluations),
             format_mean(Unit::Count, throughput(one)),

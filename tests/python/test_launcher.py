@@ -54,7 +54,28 @@ def test_a_script_that_reports_only_a_loss_gets_no_accuracy_or_perplexity(worksp
     assert "accuracy" not in output
     (best,) = [line for line in done.stdout.splitlines() if "best.safetensors" in line]
     assert "%" not in best
-    assert re.search(r"loss.* 0\.25", best)
+    assert re.search(r"loss.* 0\.25.* is not a test result", best)
+
+
+def test_the_data_that_selected_the_best_model_gives_no_test_result(workspace):
+    for name, rows in ("train", 40), ("test", 10), ("new", 12):
+        lines = "".join(f"{n % 2},{n + rows / 100},{'xy'[n % 2]}\n" for n in range(rows))
+        (workspace.path / f"{name}.csv").write_text(f"a,b,label\n{lines}")
+    train = "windlass train --workers 1 --epochs 1 --data train.csv --test-data test.csv --run-dir"
+    for run in "plain", "held --validation 8":
+        workspace.run(*train.split(), *run.split())
+        directory = workspace.path / run.split()[0]
+        (directory / "best.safetensors").write_bytes((directory / "model.safetensors").read_bytes())
+    for arguments, kind in [
+        ("plain/best.safetensors", "selection"),
+        ("plain/best.safetensors --data test.csv", "selection"),
+        ("plain/best.safetensors --data new.csv", "test"),
+        ("plain", "test"),
+        ("held/best.safetensors", "test"),
+    ]:
+        command = ["windlass", "eval", *arguments.split()]
+        assert set(re.findall(r"(\w+) (?:accuracy|loss)", workspace.run(*command).stdout)) == {kind}
+        assert ('"selected_on_data": true' in workspace.run(*command, "--json").stdout) == (kind != "test")
 
 
 def test_a_target_without_an_accuracy_gets_a_warning(workspace):

@@ -13,12 +13,14 @@ use crate::args::EvalFlags;
 use crate::error::{Failure, Outcome};
 use crate::evaluation::family::{Rows, SavedModel, TestResults};
 use crate::evaluation::{dataset, load_model};
-use crate::run_dir::model_file;
+use crate::run_dir::{BEST_FILE, model_file, selects_on_test_set};
 use crate::ui::format::{percent, pluralize, rating, with_commas};
 use crate::ui::{print, remark_once};
 
 const OWN_DATA: &str = "note: this is the run's training data, so only its test set is evaluated";
 const OTHER_DATA: &str = "note: the model is evaluated on the given data, not on the run's own test set";
+const SELECTION_DATA: &str = "note: this data selected the model, so this is not a test result\n\
+                              hint: pass other data with `--data`, or train with `--validation COUNT`";
 const TRAINING_DATA: &str = "warning: this file includes the training rows, so this is not a test result \
                              [test-overlap]\n\
                              hint: omit `--data` to evaluate on the run's test set";
@@ -34,12 +36,17 @@ pub(crate) fn run(flags: &EvalFlags) -> Outcome<()> {
     }
     let model = load_model(&file, &plan)?;
     let (results, same_data) = evaluate(&*model, &plan, flags.data.as_deref())?;
+    let is_test_set = same_data || flags.data.as_deref().is_some_and(|path| is_test_data(&plan, path));
+    let is_selection = is_test_set && file.ends_with(BEST_FILE) && selects_on_test_set(&plan);
+    if is_selection {
+        remark_once(SELECTION_DATA);
+    }
     let name =
         |class: usize| plan.data.schema.classes.get(class).cloned().unwrap_or_else(|| class.to_string());
     let classes = Vec::from_iter((0..).map(name).zip(results.by_class.clone()).filter(|_| flags.by_class));
     print(&match flags.json {
-        true => format!("{:#}\n", to_json(&plan, &results, same_data, &classes)),
-        false => to_text(&results, &classes),
+        true => format!("{:#}\n", to_json(&plan, &results, (same_data, is_selection), &classes)),
+        false => to_text(&results, if is_selection { "selection" } else { "test" }, &classes),
     })
 }
 
@@ -71,12 +78,27 @@ fn evaluate(model: &dyn SavedModel, plan: &Plan, path: Option<&Path>) -> Outcome
 fn includes_training_rows(plan: &Plan, path: &Path, is_copy: bool) -> bool {
     let data = if is_copy { path } else { Path::new(&plan.data.path) };
     let Ok(Some(files)) = TextFiles::find(data, dataset::test_path(plan)) else { return false };
-    let resolved = |file: &PathBuf| file.canonicalize().unwrap_or_else(|_| file.clone());
-    let trained = BTreeSet::from_iter(files.train.iter().map(resolved));
-    TextFiles::of_test(path).is_ok_and(|given| given.iter().any(|file| trained.contains(&resolved(file))))
+    includes_any(path, &files.train)
 }
 
-fn to_json(plan: &Plan, results: &TestResults, same_data: bool, classes: &[(String, EvalMetrics)]) -> Value {
+/// Whether the files to evaluate on are among the run's test files.
+fn is_test_data(plan: &Plan, path: &Path) -> bool {
+    let files = TextFiles::find(Path::new(&plan.data.path), dataset::test_path(plan));
+    files.is_ok_and(|files| files.is_some_and(|files| includes_any(path, &files.test)))
+}
+
+fn includes_any(path: &Path, files: &[PathBuf]) -> bool {
+    let resolved = |file: &PathBuf| file.canonicalize().unwrap_or_else(|_| file.clone());
+    let files = BTreeSet::from_iter(files.iter().map(resolved));
+    TextFiles::of_test(path).is_ok_and(|given| given.iter().any(|file| files.contains(&resolved(file))))
+}
+
+fn to_json(
+    plan: &Plan,
+    results: &TestResults,
+    (same_data, is_selection): (bool, bool),
+    classes: &[(String, EvalMetrics)],
+) -> Value {
     let class = |(name, score): &(String, EvalMetrics)| json!({ "class": name, "examples": score.examples, "correct": score.correct });
     let metrics = &results.metrics;
     let mut result = json!({
@@ -91,6 +113,7 @@ fn to_json(plan: &Plan, results: &TestResults, same_data: bool, classes: &[(Stri
         ("test_rmse", metrics.metrics.get(RMSE).map(|&rmse| rmse.into())),
         ("test_loss", metrics.loss.map(Value::from)),
         ("same_data", Some(same_data.into())),
+        ("selected_on_data", is_selection.then_some(true.into())),
         ("test_auc", metrics.metrics.get(AUC).map(|&auc| auc.into())),
         ("classes", (!classes.is_empty()).then(|| classes.iter().map(class).collect())),
     ];
@@ -101,7 +124,8 @@ fn to_json(plan: &Plan, results: &TestResults, same_data: bool, classes: &[(Stri
     result
 }
 
-fn to_text(results: &TestResults, classes: &[(String, EvalMetrics)]) -> String {
+/// `set` is the word that precedes each metric.
+fn to_text(results: &TestResults, set: &str, classes: &[(String, EvalMetrics)]) -> String {
     let (metrics, examples) = (&results.metrics, results.examples);
     if let Some(&rmse) = metrics.metrics.get(RMSE) {
         let counts = results.unknown.map_or(pluralize(examples, "example"), |unknown| {
@@ -111,14 +135,14 @@ fn to_text(results: &TestResults, classes: &[(String, EvalMetrics)]) -> String {
                 with_commas(unknown)
             )
         });
-        return format!("test RMSE {} ({counts})\n", rating(rmse));
+        return format!("{set} RMSE {} ({counts})\n", rating(rmse));
     }
     let mut text = format!(
-        "test accuracy {} ({} of {examples} examples), test loss {:.4}{}\n",
+        "{set} accuracy {} ({} of {examples} examples), {set} loss {:.4}{}\n",
         percent(metrics.accuracy.unwrap_or(f64::NAN)),
         results.by_class.iter().map(|class| class.correct).sum::<u64>(),
         metrics.loss.unwrap_or(f64::NAN),
-        metrics.metrics.get(AUC).map(|auc| format!(", test AUC {auc:.4}")).unwrap_or_default()
+        metrics.metrics.get(AUC).map(|auc| format!(", {set} AUC {auc:.4}")).unwrap_or_default()
     );
     let width = classes.iter().map(|(name, _)| name.chars().count()).max().unwrap_or(0);
     for (name, score) in classes {

@@ -5,7 +5,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use windlass_common::metric::Metric;
 use windlass_common::optimizer::{Momentum, Optimizer};
 use windlass_common::plan::{Goal, Mode, Plan, ShareStrategy};
 use windlass_common::records::{COMPLETED, Summary};
@@ -21,7 +20,7 @@ use crate::hosts::Cluster;
 use crate::launcher::signals::Interrupts;
 use crate::launcher::{self, LaunchOptions, Start, limit};
 use crate::reporting::RunRecord;
-use crate::run_dir::{BEST_FILE, MODEL_FILE, PLAN_FILE};
+use crate::run_dir::{BEST_FILE, MODEL_FILE, PLAN_FILE, selects_on_test_set};
 use crate::ui::format::{pluralize, time};
 use crate::ui::summary::{format_summary, overrun_warning};
 use crate::ui::warning_names::with_name;
@@ -166,7 +165,7 @@ fn next_steps(plan: &Plan, directory: &Path, summary: &Summary, repeat: Option<S
         summary.launcher.limit.is_none() && summary.launcher.hosts.is_empty() && limit::is_measurable(plan);
     let lines = [
         ("Run directory:", Some(run.clone())),
-        ("Best model:", best_model(&plan.ranking_metric(), directory, summary)),
+        ("Best model:", best_model(plan, directory, summary)),
         ("Evaluate:", is_built_in(&plan.model.name).then(|| format!("windlass eval {run}"))),
         ("Recommend:", plan.ratings().map(|_| format!("windlass recommend {run} --user ID"))),
         ("Repeat:", repeat),
@@ -176,7 +175,8 @@ fn next_steps(plan: &Plan, directory: &Path, summary: &Summary, repeat: Option<S
 }
 
 /// The best model with the metric that it was chosen by, if it is not the final model.
-fn best_model(metric: &Metric, directory: &Path, summary: &Summary) -> Option<String> {
+fn best_model(plan: &Plan, directory: &Path, summary: &Summary) -> Option<String> {
+    let metric = &plan.ranking_metric();
     let file = Some(directory.join(BEST_FILE)).filter(|file| file.exists())?;
     let trained = summary.launcher.evaluations.iter().filter(|evaluation| evaluation.examples > 0);
     let best = &trained
@@ -185,7 +185,11 @@ fn best_model(metric: &Metric, directory: &Path, summary: &Summary) -> Option<St
     let ranked = metric
         .value_in(best)
         .map(|value| format!("{} {}", metric_label(metric), format_metric(metric, value)));
-    Some(format!("{} ({})", shell::path(&file), ranked.or(best.loss.map(|loss| format!("loss {loss:.4}")))?))
+    let (file, value) = (shell::path(&file), ranked.or(best.loss.map(|loss| format!("loss {loss:.4}")))?);
+    Some(match selects_on_test_set(plan) {
+        true => format!("{file} (selected on the test set, so its {value} is not a test result)"),
+        false => format!("{file} (validation {value})"),
+    })
 }
 
 /// A warning if `--metric` or `--target` refers to a metric that the run has never reported.

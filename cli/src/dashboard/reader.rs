@@ -22,7 +22,9 @@ use super::{processes, sites};
 use crate::launcher::model_history;
 use crate::run_dir::clients_file::{CLIENTS_FILE, ClientsFile, LISTED_MAX};
 use crate::run_dir::ranking::Ranking;
-use crate::run_dir::{BEST_FILE, EVALUATIONS_FILE, EVENTS_FILE, PLAN_FILE, SUMMARY_FILE, read_plan};
+use crate::run_dir::{
+    BEST_FILE, EVALUATIONS_FILE, EVENTS_FILE, PLAN_FILE, SUMMARY_FILE, read_plan, selects_on_test_set,
+};
 
 /// Only this many recent models are listed. Older ones can still be downloaded.
 const MODELS_MAX: usize = 100;
@@ -279,6 +281,7 @@ fn saved_models(
         let evaluation = match model.position {
             Some(at) => evaluations.binary_search_by_key(&at, position).ok().map(|index| &evaluations[index]),
             None if model.name != BEST_FILE => evaluations.last(),
+            None if selects_on_test_set(plan) => None,
             None if best_round.is_some() => {
                 evaluations.iter().rfind(|evaluation| evaluation.step == best_round)
             }
@@ -326,5 +329,18 @@ mod tests {
         };
         assert_eq!(learning_rates(CUSTOM_MODEL), [None, Some(0.5)]);
         assert_eq!(learning_rates("softmax"), [Some(1.0), Some(0.5)]);
+    }
+
+    #[test]
+    fn a_model_that_the_test_set_has_selected_is_listed_without_metrics() {
+        let (run, mut plan) = (tempfile::tempdir().unwrap(), crate::testing::plan_of_model("softmax", 1, 1));
+        fs::write(run.path().join(BEST_FILE), "").unwrap();
+        let metrics = windlass_common::records::Metrics { accuracy: Some(0.9), ..Default::default() };
+        let evaluations = [Evaluation::new(&plan, 64, 1, metrics)];
+        for (validation, expected) in [(0, None), (10, Some(0.9))] {
+            plan.data.validation = validation;
+            let models = saved_models(run.path(), &plan, &evaluations, (&plan.ranking_metric(), None));
+            assert_eq!((models[0].accuracy, models[0].metric_value), (expected, expected));
+        }
     }
 }

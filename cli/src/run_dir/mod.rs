@@ -73,6 +73,11 @@ pub(crate) fn is_script_plan(plan: &Plan) -> bool {
     plan.model.name == CUSTOM_MODEL && (plan.is_open() || plan.mode.local().is_some())
 }
 
+/// Whether the test set chooses the run's [`BEST_FILE`]. Its metrics on that set are then not test results.
+pub(crate) fn selects_on_test_set(plan: &Plan) -> bool {
+    plan.data.validation == 0 && plan.study.is_none()
+}
+
 /// Creates a directory and its ancestors, so that they survive a power failure.
 ///
 /// # Errors

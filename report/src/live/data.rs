@@ -380,7 +380,7 @@ pub struct SavedModel {
     pub file: String,
     /// The file size, in bytes.
     pub bytes: u64,
-    /// The model's test accuracy, if it was evaluated.
+    /// The model's accuracy, if it was evaluated. A model that the test set has selected has none.
     pub accuracy: Option<f64>,
     /// The model's value of [`LiveRun::metric`], if it was evaluated.
     pub metric_value: Option<f64>,
