@@ -1,4 +1,4 @@
-//! Copies files over a channel, with their modification times.
+//! Copies files over a channel, with their modes and modification times.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read, Write};
@@ -13,16 +13,18 @@ use super::channel::{CHUNK_BYTES, Sender};
 use super::message::{FileEntry, Message};
 use crate::error::{OrExit, Outcome};
 
+/// A mode without the bits with which a file would run as another user.
+const PERMISSION_BITS: u32 = 0o777;
+
 impl FileEntry {
     /// The regular file at this path, if there is one.
     pub(super) fn at(path: &Path) -> Option<Self> {
         let metadata = fs::metadata(path).ok().filter(fs::Metadata::is_file)?;
-        let is_executable = metadata.permissions().mode() & 0o100 != 0;
         Some(Self {
             path: path.to_owned(),
             bytes: metadata.len(),
             modified: metadata.modified().ok()?,
-            is_executable,
+            mode: metadata.permissions().mode() & PERMISSION_BITS,
         })
     }
 
@@ -33,9 +35,22 @@ impl FileEntry {
 
     /// Whether this machine's file at the same path has the same contents, which have this digest.
     pub(super) fn has_contents(&self, digest: &str) -> bool {
-        Self::at(&self.path)
-            .is_some_and(|own| (own.bytes, own.is_executable) == (self.bytes, self.is_executable))
+        Self::at(&self.path).is_some_and(|own| own.bytes == self.bytes)
             && file_digest(&self.path).is_ok_and(|own| own == digest)
+    }
+
+    /// Gives this machine's file at the same path this mode and time.
+    pub(super) fn restore_metadata(&self) -> io::Result<()> {
+        if Self::at(&self.path).is_some_and(|own| own == *self && own.mode == self.mode) {
+            return Ok(());
+        }
+        self.set_metadata(&File::open(&self.path)?)
+    }
+
+    fn set_metadata(&self, file: &File) -> io::Result<()> {
+        // A file system without modes may reject this.
+        let _ = file.set_permissions(Permissions::from_mode(self.mode & PERMISSION_BITS));
+        file.set_modified(self.modified)
     }
 }
 
@@ -87,7 +102,7 @@ pub(super) fn remove_with_empty_parents(path: &Path) {
     let _ = fs::remove_file(path).and_then(|()| path.ancestors().skip(1).try_for_each(fs::remove_dir));
 }
 
-/// A file that is arriving. It gets its name only once it is complete.
+/// A file that is arriving. It is owner-only, and gets its name and mode once it is complete.
 #[derive(Debug)]
 pub(super) struct Arriving {
     pub(super) entry: FileEntry,
@@ -97,9 +112,7 @@ pub(super) struct Arriving {
 impl Arriving {
     pub(super) fn begin(entry: FileEntry) -> Outcome<Self> {
         let directory = Path::new(".").join(entry.path.parent().unwrap_or(Path::new("")));
-        let permissions = Permissions::from_mode(if entry.is_executable { 0o777 } else { 0o666 });
-        let file = fs::create_dir_all(&directory)
-            .and_then(|()| tempfile::Builder::new().permissions(permissions).tempfile_in(directory));
+        let file = fs::create_dir_all(&directory).and_then(|()| NamedTempFile::new_in(directory));
         Ok(Self { file: written(file, &entry.path)?, entry })
     }
 
@@ -110,7 +123,7 @@ impl Arriving {
     }
 
     pub(super) fn save_as(self, path: &Path) -> Outcome<()> {
-        written(self.file.as_file().set_modified(self.entry.modified), path)?;
+        written(self.entry.set_metadata(self.file.as_file()), path)?;
         written(self.file.persist(path).map(drop).map_err(io::Error::from), path)
     }
 }
@@ -137,6 +150,29 @@ pub(super) fn relative(base: &Path, path: &Path) -> PathBuf {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_file_arrives_with_its_mode_but_never_as_setuid() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("file");
+        for (mode, expected) in [(0o600, 0o600), (0o444, 0o444), (0o666, 0o666), (0o6750, 0o750)] {
+            let entry = FileEntry { path: path.clone(), bytes: 0, modified: std::time::UNIX_EPOCH, mode };
+            Arriving::begin(entry).unwrap().save_as(&path).unwrap();
+            assert_eq!(path.metadata().unwrap().permissions().mode() & 0o7777, expected);
+        }
+    }
+
+    #[test]
+    fn a_list_without_modes_still_identifies_its_files() {
+        let directory = tempfile::tempdir().unwrap();
+        let [path, list] = ["file", "list"].map(|name| directory.path().join(name));
+        File::create(&path).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+        let modified = serde_json::json!({ "secs_since_epoch": 0, "nanos_since_epoch": 0 });
+        let line =
+            serde_json::json!({ "path": path, "bytes": 0, "modified": modified, "is_executable": false });
+        fs::write(&list, line.to_string()).unwrap();
+        assert!(read_list(&list)[0].is_here());
+    }
 
     #[test]
     fn paths_become_relative_to_the_working_directory() {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
+use std::hash::{Hash, Hasher};
 use std::path::PathBuf;
 use std::time::SystemTime;
 
@@ -243,11 +244,33 @@ impl Host {
     }
 }
 
-/// One version of a file.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+/// One version of a file. Its mode does not identify it, because some file systems store none.
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct FileEntry {
     pub(super) path: PathBuf,
     pub(super) bytes: u64,
     pub(super) modified: SystemTime,
-    pub(super) is_executable: bool,
+    /// The permission bits. Stored lists may lack them.
+    #[serde(default)]
+    pub(super) mode: u32,
+}
+
+impl FileEntry {
+    fn version(&self) -> (&PathBuf, u64, SystemTime) {
+        (&self.path, self.bytes, self.modified)
+    }
+}
+
+impl PartialEq for FileEntry {
+    fn eq(&self, other: &Self) -> bool {
+        self.version() == other.version()
+    }
+}
+
+impl Eq for FileEntry {}
+
+impl Hash for FileEntry {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.version().hash(state);
+    }
 }

@@ -116,14 +116,13 @@ impl Workspace {
         Ok(())
     }
 
-    /// The reply to the controller's list of files. One that differs only in its time gets the controller's.
+    /// The reply to the controller's list of files. One that differs only in its mode or time gets the controller's.
     fn changed(&mut self, files: Vec<(FileEntry, String)>) -> Message {
         self.copied = serde_json::from_slice(&fs::read(COPIED_FILE).unwrap_or_default()).unwrap_or_default();
         let offered = BTreeSet::from_iter(files.iter().map(|(file, _)| file.path.clone()));
-        let set_time = |file: &FileEntry| fs::File::open(&file.path)?.set_modified(file.modified);
-        let changed = files.into_iter().filter(|(file, digest)| {
-            !(file.has_contents(digest) && (file.is_here() || set_time(file).is_ok()))
-        });
+        let changed = files
+            .into_iter()
+            .filter(|(file, digest)| !(file.has_contents(digest) && file.restore_metadata().is_ok()));
         let paths = changed.map(|(file, _)| file.path).filter(|path| !self.kept.contains(path)).collect();
         let others = self.copied.difference(&offered).filter_map(|path| FileEntry::at(path)).collect();
         self.sources = offered.difference(&self.kept).cloned().collect();

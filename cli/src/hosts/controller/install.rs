@@ -99,7 +99,7 @@ impl Build {
             let source = programs.join(path.file_name().unwrap_or_default());
             let missing = || Failure::new(Exit::Input, format!("could not find {}", source.display()));
             let entry = FileEntry::at(&source).ok_or_else(missing)?;
-            files.push((source, FileEntry { path: path.to_owned(), is_executable: true, ..entry }));
+            files.push((source, FileEntry { path: path.to_owned(), mode: 0o755, ..entry }));
         }
         for package in package.into_iter().filter(|package| package.is_dir()) {
             for entry in selection::contents(package) {

@@ -16,7 +16,7 @@ const MESSAGES: [&str; 8] = [
     r#"{"Enter":{"directory":"a/b","is_copy":true,"environment":{"A":{"Unix":[255,0]}}}}"#,
     r#"{"Probe":[["a:1"],[]]}"#,
     r#"{"Ended":{"Exited":-1}}"#,
-    r#"{"File":{"path":"a","bytes":9,"modified":{"secs_since_epoch":1,"nanos_since_epoch":2},"is_executable":false}}"#,
+    r#"{"File":{"path":"a","bytes":9,"modified":{"secs_since_epoch":1,"nanos_since_epoch":2},"mode":420}}"#,
     r#"{"ToHost":[1,{"Control":[2,{"Signal":15}]}]}"#,
     r#"{"Event":[3,{"Exited":{"pid":4,"status":256}}]}"#,
 ];
