@@ -107,8 +107,8 @@ def test_mistakes_are_named_before_anything_trains(network):
     assert "Host key verification failed" in error(4)
     network.assert_nothing_is_left()
     os.truncate(network.home / "train.py", 200_000_000)
-    assert "train.py: 200" in error(2) and not (network.home / "runs").exists()
-    assert "Host key verification failed" in error(4, f"train {MODEL} --copy-limit 201")
+    assert "train.py: 200" in error(2, f"train {PYTHON}") and not (network.home / "runs").exists()
+    assert "Host key verification failed" in error(4, f"train --copy-limit 201 {PYTHON}")
 
 
 def test_errors_on_the_first_host_name_it(network):
@@ -229,7 +229,7 @@ open(f"part-{windlass.rank()}", "w").write(os.environ["TOKEN"])
     for token in "first", "second":
         errors = network.start(f"train --copy-limit 1 --env TOKEN={token} {PYTHON}").finish().stderr
         assert [file.read_text() for file in network.home.glob("part-*")] == [token] * 3
-        assert "warning" not in errors and "the directory raw_data is ignored" in errors
+        assert "warning" not in errors and "raw_data (ignored)" in errors
     assert [file.name for file in network.home.glob("data/*")] == ["set"]
     versions = sorted(network.home.glob("result.txt*"))
     assert [file.read_text() for file in versions] == ["rank 0", "rank 1", "rank 2"]

@@ -13,7 +13,8 @@ pub(crate) struct HostFlags {
     /// Run on these hosts through SSH, such as vm0,user@vm1:2
     ///
     /// Each is `[USER@]HOST[:SLOTS]`, where a slot is one worker. --workers N takes the first N slots, and defaults to all of
-    /// them. The working directory is copied to the hosts, and the results are copied back.
+    /// them. The hosts get the run's inputs and, for a script, the working directory without keys and owner-only
+    /// files. The results are copied back.
     #[arg(long, value_name = "HOSTS", value_delimiter = ',')]
     pub(crate) hosts: Vec<HostSpec>,
     /// Read the hosts from a file with one `HOST [slots=N] [address=ADDRESS]` per line

@@ -92,6 +92,8 @@ pub(super) enum Message {
     Gather {
         deleted: Vec<PathBuf>,
     },
+    /// Asks another host what the job has written there but is not copied. The reply lists it.
+    LeftOut(Vec<(Omission, PathBuf)>),
     /// The first host's files.
     Offer(Vec<FileEntry>),
     /// `others` were copied by an earlier command, and are not on offer now.
@@ -242,6 +244,23 @@ impl Host {
             self.name
         ))
     }
+}
+
+/// Why a file or directory is not copied. The reasons that may surprise the user come first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) enum Omission {
+    Key,
+    OwnerOnly,
+    Link,
+    /// It cannot be listed, or its name is not valid UTF-8.
+    Unreadable,
+    Ignored,
+    Hidden,
+    /// A virtual environment or a cache.
+    Generated,
+    /// The directory of another run or comparison.
+    Results,
+    NotAnInput,
 }
 
 /// One version of a file. Its mode does not identify it, because some file systems store none.

@@ -20,11 +20,13 @@ pub(crate) mod controller;
 mod files;
 mod hardware;
 mod keys;
+mod left_out;
 mod link;
 mod local_process;
 mod message;
 mod private_directory;
 mod scratch;
+mod secrets;
 mod selection;
 
 pub(crate) use cluster::{Cluster, RemoteEvent, RemoteHost};

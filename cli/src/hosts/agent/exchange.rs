@@ -7,7 +7,9 @@ use super::outputs::Outputs;
 use crate::error::Outcome;
 use crate::hosts::channel::{Receiver, Sender};
 use crate::hosts::files::{self, Arriving};
+use crate::hosts::left_out::LeftOut;
 use crate::hosts::message::{FileEntry, Host, LOCALHOST, Message};
+use crate::hosts::secrets;
 use crate::ui::shell;
 
 /// Another host. Its loss is reported elsewhere, so an exchange with it just ends then.
@@ -103,6 +105,17 @@ impl<'a> Exchange<'a> {
         Ok(notes)
     }
 
+    /// What the job has written on any host other than the user's own machine, but is not copied from there.
+    pub(super) async fn left_out(&mut self, own_name: &str) -> LeftOut {
+        let mut all = if own_name == LOCALHOST { Vec::new() } else { self.outputs.left_out() };
+        for member in self.members.iter_mut().filter(|member| member.host.name != LOCALHOST) {
+            if let Some(Message::LeftOut(left_out)) = member.ask(Message::LeftOut(Vec::new())).await {
+                all.extend(left_out);
+            }
+        }
+        all
+    }
+
     /// Where a member's file is saved. It does not replace what another host has written in this job.
     fn target(&self, file: &FileEntry, member: usize) -> PathBuf {
         let is_taken = FileEntry::at(&file.path).is_some_and(|own| match self.gathered.get(&own.path) {
@@ -129,7 +142,10 @@ impl<'a> Exchange<'a> {
         let files = Vec::from_iter(own.chain(self.gathered.keys().filter_map(|path| FileEntry::at(path))));
         self.shared.extend(files.iter().map(|file| file.path.clone()));
         match member.ask(Message::Offer(files)).await {
-            Some(Message::Wanted { paths, .. }) => files::send(&paths, &member.sender).await,
+            Some(Message::Wanted { mut paths, .. }) => {
+                paths.retain(|path| !secrets::is_key(path));
+                files::send(&paths, &member.sender).await
+            }
             _ => Ok(()),
         }
     }

@@ -24,6 +24,7 @@ use super::journal::Journal;
 use super::process::{DRAIN_TIMEOUT, GRACE_PERIOD};
 use crate::error::{Failure, OrExit, Outcome};
 use crate::hosts::channel::{self, Frame, Receiver, Sender, read_some};
+use crate::hosts::left_out;
 use crate::hosts::link::{self, CLOSE_TIMEOUT};
 use crate::hosts::local_process::{LocalProcess, SignalScope};
 use crate::hosts::message::{AGENT_VARIABLE, Command, FIRST_PORT, JobEnd, JobSpec, Message, PORTS};
@@ -125,6 +126,7 @@ async fn lead(
     if job.has_script {
         hub.exchange.share_with_all().await.unwrap_or_else(|failure| fail(&stops, &failure));
     }
+    let own_name = job.hosts[0].name.clone();
     hub.leader.send(Message::Hosts { hosts: job.hosts, environment: job.environment });
     while let Some(request) = requests.recv().await {
         hub.handle(request).await.unwrap_or_else(|failure| fail(&stops, &failure));
@@ -132,7 +134,7 @@ async fn lead(
 
     let end = supervisor.await.or_exit(Exit::System)?;
     let _ = timeout(DRAIN_TIMEOUT, join_all(output)).await;
-    let offered = hub.end_run().await;
+    let offered = hub.end_run().await.and(hub.report_left_out(&own_name).await);
     let lost = hub.exchange.members.iter().position(Member::is_lost);
     // An agent ends its channel once its processes have stopped.
     hub.exchange.members.iter().for_each(|member| member.sender.close());
@@ -175,7 +177,16 @@ impl Hub<'_> {
 
     async fn gather(&mut self) -> Outcome<()> {
         let notes = self.exchange.gather().await?;
-        notes.into_iter().try_for_each(|note| self.journal.append(&(Message::Stderr, (note + "\n").into())))
+        notes.into_iter().try_for_each(|note| self.remark(note))
+    }
+
+    async fn report_left_out(&mut self, own_name: &str) -> Outcome<()> {
+        let list = left_out::describe(&self.exchange.left_out(own_name).await);
+        list.into_iter().try_for_each(|list| self.remark(format!("note: not copied from the hosts: {list}")))
+    }
+
+    fn remark(&self, note: String) -> Outcome<()> {
+        self.journal.append(&(Message::Stderr, (note + "\n").into()))
     }
 
     /// Offers the results of all hosts. Those of this one are offered even if the others cannot be saved.

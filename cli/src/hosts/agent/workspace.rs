@@ -107,6 +107,7 @@ impl Workspace {
                 let with_digest = |file: FileEntry| file_digest(&file.path).ok().map(|digest| (file, digest));
                 peer.send(Message::Sources(written.filter_map(with_digest).collect()));
             }
+            Message::LeftOut(_) => peer.send(Message::LeftOut(self.outputs.left_out())),
             Message::Wanted { paths, .. } => {
                 files::send(&paths, peer).await?;
                 peer.send(Message::Done);
@@ -142,7 +143,8 @@ impl Workspace {
     pub(super) fn begin_job(&mut self, mut taken: Vec<PathBuf>) {
         taken.retain(|directory| !directory.exists() && fs::create_dir_all(directory).is_ok());
         self.placeholders = taken;
-        self.outputs.begin(&self.sources);
+        let earlier = self.copied.iter().filter(|path| self.sources.binary_search(path).is_err());
+        self.outputs.begin(&self.sources, earlier);
     }
 }
 

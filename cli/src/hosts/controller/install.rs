@@ -102,11 +102,9 @@ impl Build {
             files.push((source, FileEntry { path: path.to_owned(), mode: 0o755, ..entry }));
         }
         for package in package.into_iter().filter(|package| package.is_dir()) {
-            for entry in selection::contents(package) {
+            for entry in selection::package(package) {
                 let path = Path::new("python/windlass").join(files::relative(package, &entry.path));
-                if !path.iter().any(|name| name == "__pycache__") {
-                    files.push((entry.path.clone(), FileEntry { path, ..entry }));
-                }
+                files.push((entry.path.clone(), FileEntry { path, ..entry }));
             }
         }
         files.sort_by_key(|(_, entry)| entry.path == Path::new(LAST_MODULE));

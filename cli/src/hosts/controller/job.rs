@@ -10,6 +10,7 @@ use windlass_common::exit::Exit;
 use windlass_ps::aggregator::rule::RuleSource;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::inputs;
 use super::install::Wheel;
 use super::sources::Sources;
 use crate::args::{Given, HostFlags, HostSpec, Vary};
@@ -23,8 +24,7 @@ use crate::run_dir::{RUNS, RunLocation};
 const NAME_FILE: &str = ".windlass/.name";
 /// Every host probes every other.
 const HOSTS_MAX: usize = 64;
-/// The flags whose files are copied whatever their size, and those that name a directory of results.
-const INPUTS: [&str; 5] = ["data", "test-data", "init-from", "plan", "worker-program"];
+/// The flags that name a directory of results.
 const OUTPUTS: [&str; 3] = ["run-dir", "resume", "out"];
 
 /// What becomes of a job when its command ends.
@@ -77,10 +77,14 @@ impl Job {
         let hosts = hosts(flags)?;
         let mut arguments = Vec::from_iter(std::env::args_os().skip(1));
         let values = |flag: &str| {
-            [given.values(flag), vary.filter(|vary| vary.flag == flag).map_or(&[], |vary| &vary.values)]
-                .concat()
+            let varied = vary.filter(|vary| vary.flag == flag).map_or(&[][..], |vary| &vary.values);
+            let of_rows = given.values("set").iter().filter_map(|setting| {
+                let (name, value) = setting.split_once('=')?;
+                (name.rsplit(':').next() == Some(flag)).then(|| value.to_owned())
+            });
+            Vec::from_iter(given.values(flag).iter().chain(varied).cloned().chain(of_rows))
         };
-        let mut inputs = Vec::from_iter(INPUTS.into_iter().flat_map(values).map(PathBuf::from));
+        let mut default_data = None;
         let is_default = |flag| values(flag).is_empty() && !given.has("resume") && !given.has("plan");
         if is_default("workers") {
             let slots: u32 = hosts.iter().map(|host| host.slots).sum();
@@ -89,7 +93,7 @@ impl Job {
         if let Some(data) =
             std::env::var_os("WINDLASS_DATA").filter(|_| is_default("data") && script.is_empty())
         {
-            inputs.push(data.clone().into());
+            default_data = data.to_str().map(str::to_owned);
             arguments.splice(1..1, ["--data".into(), data]);
         }
         let named_run =
@@ -119,11 +123,16 @@ impl Job {
             is_quiet: given.has("quiet"),
         };
         if has_copies {
-            inputs.extend(rule_files(&values("aggregate"), given)?);
-            // An input that does not exist here may exist on the hosts.
-            inputs.retain(|path| path.exists());
+            let rules = rule_files(&values("aggregate"))?;
+            let has_code = !script.is_empty() || !rules.is_empty() || !values("worker-program").is_empty();
+            let mut inputs = inputs::find(|flag| match &default_data {
+                Some(data) if flag == "data" => vec![data.clone()],
+                _ => values(flag),
+            });
+            inputs.extend(rules);
             let skipped = [&job.outputs[..], &flags.remote_wheel].concat();
-            job.sources = Sources::select(&job.directory, &inputs, &skipped, script, flags.copy_limit);
+            let code = has_code.then_some(script);
+            job.sources = Sources::select(&job.directory, &inputs, &skipped, code, flags.copy_limit);
             job.relocate_arguments(&inputs);
         }
         job.program = job.arguments.get(job.arguments.len() - script.len()).cloned();
@@ -193,10 +202,9 @@ pub(super) fn existing_runs() -> Vec<PathBuf> {
     paths.filter(|path| path.to_str().is_some() && path.is_dir()).collect()
 }
 
-/// The files of the custom aggregation rules among these values of `--aggregate`, and in `--set`.
-fn rule_files(values: &[String], given: &Given) -> Outcome<Vec<PathBuf>> {
-    let of_rows = given.values("set").iter().filter_map(|setting| Some(setting.split_once("aggregate=")?.1));
-    let rules = values.iter().map(String::as_str).chain(of_rows).filter_map(|text| text.parse().ok());
+/// The files of the custom aggregation rules among these values of `--aggregate`.
+fn rule_files(values: &[String]) -> Outcome<Vec<PathBuf>> {
+    let rules = values.iter().filter_map(|text| text.parse().ok());
     let file = |rule: RuleSource| match rule.file.is_relative() {
         true => Ok(rule.file),
         false => Err(Failure::usage(format!("the rule {rule} cannot be copied to the hosts"))

@@ -3,6 +3,7 @@
 mod bootstrap;
 mod download;
 mod follow;
+mod inputs;
 mod install;
 mod job;
 mod login;
@@ -17,8 +18,8 @@ use windlass_process::ShutdownSignals;
 use windlass_transport::{Role, RunAuthority};
 
 use super::hardware::host_and_port;
-use super::message::{Host, HostInfo, JobSpec, Message, REMOVED};
-use super::{files, selection};
+use super::message::{FileEntry, Host, HostInfo, JobSpec, Message, REMOVED};
+use super::{files, left_out, secrets, selection};
 use crate::args::HostSpec;
 use crate::error::{Failure, OrExit, Outcome, interrupted};
 use crate::run_dir::{PLAN_FILE, RunLocation};
@@ -63,8 +64,9 @@ async fn attach_or_start(job: &Job, downloads: &mut Downloads<'_>) -> Outcome<Ve
             .with_hint("add `--stop` to the command that started the job, in the same directory"));
     }
     job.new_run.iter().try_for_each(RunLocation::check_is_free)?;
-    let sources = job.sources.check_and_digest(&download::all_downloads(), job.is_quiet)?;
+    let sources = job.sources.check_and_digest(&download::all_downloads())?;
     logins.extend(try_join_all(job.hosts[logins.len()..].iter().map(|host| Login::open(job, host))).await?);
+    job.sources.report_left_out(job.is_quiet);
     let outdated = downloads.outdated();
     let hosts = prepare(job, &mut logins, (&sources, &outdated)).await?;
     downloads.forget(&outdated);
@@ -112,7 +114,11 @@ async fn check_outputs(job: &Job, first: &mut Login) -> Outcome<()> {
     for output in job.outputs.iter().filter(|output| output.is_dir()) {
         let on_host = if is_copy { files::relative(&job.directory, output) } else { output.clone() };
         let plans = Vec::from_iter(
-            selection::contents(&on_host).map(|file| file.path).filter(|path| path.ends_with(PLAN_FILE)),
+            selection::contents(&on_host)
+                .files
+                .into_iter()
+                .map(|file| file.path)
+                .filter(|path| path.ends_with(PLAN_FILE)),
         );
         if !plans.is_empty() && !matches!(first.ask(Message::Find(plans)).await?, Message::Found(true)) {
             return Err(Failure::usage(format!("{} holds results that are not on {name}", output.display()))
@@ -199,18 +205,26 @@ async fn upload(job: &Job, login: &mut Login, (sources, outdated): Changes<'_>) 
     if !paths.iter().all(|path| job.sources.files.contains_key(path)) {
         return Err(login.unexpected());
     }
+    let (exposed, others): (Vec<_>, Vec<_>) = others.into_iter().partition(is_exposed);
     let others = Vec::from_iter(others.into_iter().filter(|file| !file.is_here()).map(|file| file.path));
     set_aside(login, others.iter().filter(|path| path.is_file()).cloned().collect());
-    login.sender.send(Message::Remove(others));
+    login.sender.send(Message::Remove(exposed.into_iter().map(|file| file.path).chain(others).collect()));
     files::send(&paths, &login.sender).await?;
     Ok(paths.len())
 }
 
+/// Whether a host's copy from an earlier command is a key, or is readable there although it is owner-only here.
+fn is_exposed(copy: &FileEntry) -> bool {
+    let is_readable = secrets::is_owner_only(&copy.path) && !secrets::is_owner_only_mode(copy.mode);
+    // Another version may be a result that exists nowhere else, so it is only set aside.
+    secrets::is_key(&copy.path) || is_readable && copy.is_here()
+}
+
 fn set_aside(login: &Login, paths: Vec<PathBuf>) {
-    for path in paths.iter().filter(|path| path.exists()) {
+    let changed = left_out::names(paths.iter().map(PathBuf::as_path).filter(|path| path.exists()));
+    if !changed.is_empty() {
         remark_once(&format!(
-            "note: {} has changed here but is not copied, so the hosts' version is moved to {REMOVED}",
-            path.display()
+            "note: {changed} changed here but will not be copied, so the hosts' version is moved to {REMOVED}"
         ));
     }
     login.sender.send(Message::SetAside(paths));

@@ -3,7 +3,6 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
 use std::ffi::OsString;
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use windlass_checkpoint::file_digest;
@@ -11,8 +10,9 @@ use windlass_common::exit::Exit;
 
 use crate::error::{Failure, OrExit, Outcome};
 use crate::hosts::files::{relative, version_of};
-use crate::hosts::message::FileEntry;
-use crate::hosts::selection::{self, IGNORE_FILE};
+use crate::hosts::left_out::{LeftOut, describe};
+use crate::hosts::message::{FileEntry, Omission};
+use crate::hosts::selection::{self, IGNORE_FILE, Named, Selection};
 use crate::ui::format::bytes;
 use crate::ui::{remark, shell};
 
@@ -42,64 +42,72 @@ pub(super) struct Sources {
     /// The files and directories that are copied whatever their size.
     inputs: Vec<PathBuf>,
     bytes_max: u64,
-    /// The directories that the script may read its data from, but of which nothing is copied.
-    ignored_data: Vec<PathBuf>,
+    left_out: LeftOut,
 }
 
 impl Sources {
-    /// The files in the working directory without the `skipped` ones, and the `inputs`.
+    /// The `inputs`. For a command that runs the user's code, with these words as its script, also the working
+    /// directory without the `skipped` paths.
     pub(super) fn select(
         directory: &Path,
         inputs: &[PathBuf],
         skipped: &[PathBuf],
-        script: &[OsString],
+        code: Option<&[OsString]>,
         megabytes_max: u64,
     ) -> Self {
         let relative = |path: &PathBuf| relative(directory, path);
         let [inputs, skipped] = [inputs, skipped].map(|paths| Vec::from_iter(paths.iter().map(relative)));
-        let own = selection::sources().filter(|file| !is_within(&file.path, &skipped));
+        let script = code.unwrap_or_default();
+        let named = Named::new(paths_in(script).map(|path| relative(&path)));
+        let Selection { mut files, mut left_out } = match code {
+            Some(_) => selection::sources(&named),
+            None => {
+                let others = selection::top_level().filter(|path| {
+                    !inputs.iter().any(|input| input.starts_with(path) || input == Path::new("."))
+                });
+                Selection {
+                    files: Vec::new(),
+                    left_out: others.map(|path| (Omission::NotAnInput, path)).collect(),
+                }
+            }
+        };
+        files.retain(|file| !is_within(&file.path, &skipped));
+        left_out.retain(|(_, path)| !is_within(path, &skipped) && !is_within(path, &inputs));
         // The script and its configuration are needed even if they are ignored, or are in a parent directory.
-        let named = script.iter().skip(1).map(PathBuf::from);
-        let named = Vec::from_iter(
-            named.filter(|path| path.is_relative() && path.to_str().is_some()).map(|path| relative(&path)),
-        );
-        let all = own
-            .chain(named.iter().filter_map(|path| FileEntry::at(path)))
-            .chain(inputs.iter().flat_map(|path| selection::contents(path)));
-        let files = BTreeMap::from_iter(all.map(|file| (file.path.clone(), file)));
-        // A directory in this file is skipped on purpose.
-        let listed = fs::read_to_string(IGNORE_FILE).unwrap_or_default();
-        let ignored_data = selection::directories().filter(|path| {
-            let name = path.to_string_lossy();
-            let is_data =
-                name.to_lowercase().contains("data") || named.iter().any(|named| named.starts_with(path));
-            is_data && !listed.contains(&*name) && !files.keys().any(|file| file.starts_with(path))
-        });
-        let ignored_data =
-            ignored_data.filter(|path| !script.is_empty() && !is_within(path, &skipped)).collect();
-        Self { files, inputs, bytes_max: megabytes_max.saturating_mul(1_000_000), ignored_data }
+        let arguments = paths_in(script.get(1..).unwrap_or_default()).filter(|path| path.is_relative());
+        let arguments = arguments.map(|path| relative(&path));
+        files.extend(arguments.chain(inputs.iter().cloned()).filter_map(|path| FileEntry::at(&path)));
+        for input in inputs.iter().filter(|input| input.is_dir()).map(|input| selection::input(input, &named))
+        {
+            files.extend(input.files);
+            left_out.extend(input.left_out);
+        }
+        let files = BTreeMap::from_iter(files.into_iter().map(|file| (file.path.clone(), file)));
+        left_out.retain(|(_, path)| !files.contains_key(path));
+        Self { files, inputs, bytes_max: megabytes_max.saturating_mul(1_000_000), left_out }
     }
 
-    /// What has come from the hosts neither counts toward the limit, nor is missing there.
-    pub(super) fn check_and_digest(
-        &self,
-        downloads: &HashSet<FileEntry>,
-        is_quiet: bool,
-    ) -> Outcome<Digested> {
+    /// Says what the hosts do not get. A quiet command omits what the user expects to be left out.
+    pub(super) fn report_left_out(&self, is_quiet: bool) {
+        let mut left_out = self.left_out.clone();
+        left_out.retain(|(reason, _)| !is_quiet || *reason < Omission::Ignored);
+        let Some(list) = describe(&left_out) else { return };
+        remark(&format!("note: not copied to the hosts: {list}"));
+        if left_out
+            .iter()
+            .any(|(reason, _)| matches!(reason, Omission::OwnerOnly | Omission::Link | Omission::Ignored))
+        {
+            remark(&format!(
+                "hint: list what the script needs in {IGNORE_FILE}, with lines such as `!*.py`, or `!/data` and `!/data/**`"
+            ));
+        }
+    }
+
+    /// What has come from the hosts does not count toward the limit.
+    pub(super) fn check_and_digest(&self, downloads: &HashSet<FileEntry>) -> Outcome<Digested> {
         let is_own = |file: &FileEntry| !downloads.contains(file);
         let limited = self.files.values().filter(|file| is_own(file) && !is_within(&file.path, &self.inputs));
         check_size(limited, self.bytes_max)?;
-        for path in self
-            .ignored_data
-            .iter()
-            .filter(|path| !is_quiet && selection::contents(path).any(|file| is_own(&file)))
-        {
-            let name = path.display();
-            remark(&format!(
-                "note: the directory {name} is ignored, so it is not copied to the hosts\n\
-                 hint: if they need it, add the lines `!/{name}` and `!/{name}/**` to {IGNORE_FILE}"
-            ));
-        }
         let with_digest = |file: &FileEntry| {
             let digest = file_digest(&file.path)
                 .or_fail(Exit::Input, format!("could not read {}", file.path.display()));
@@ -109,6 +117,15 @@ impl Sources {
             self.files.values().filter(|file| !is_own(file)).map(|file| file.path.clone()).collect();
         Ok(Digested { files: self.files.values().map(with_digest).collect::<Outcome<_>>()?, downloaded })
     }
+}
+
+/// The paths that these words may name, by themselves or as in `--config=FILE`.
+fn paths_in(words: &[OsString]) -> impl Iterator<Item = PathBuf> {
+    let words = words.iter().filter_map(|word| word.to_str());
+    words
+        .flat_map(|word| [Some(word), word.split_once('=').map(|(_, value)| value)])
+        .flatten()
+        .map(PathBuf::from)
 }
 
 fn is_within(path: &Path, others: &[PathBuf]) -> bool {
