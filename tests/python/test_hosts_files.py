@@ -143,3 +143,25 @@ os.symlink({str(project.path / "train.py")!r}, "results/link")
     assert modes == {"curves.csv": 0o644, "model": 0o600, "train.py": 0o644}
     expected = {"private keys": {"results/id"}, "links": {"results/link"}, "hidden": {".cache"}}
     assert left_out(errors, "from") == expected
+
+
+def test_no_other_command_changes_the_files_of_a_detached_job(project):
+    waiting = """
+for _ in windlass.steps(100_000):
+    run.share(run.arrays(), examples=1)
+    print("training", flush=True)
+    time.sleep(0.05)
+run.finish()"""
+    project.write({"train.py": TRAINING.replace("run.finish()", waiting)})
+    arguments = "--hosts vm0 --detach -- python train.py"
+    project.workspace.callback(lambda: project.start(f"train --stop {arguments}").finish(None))
+    job = project.start(f"train {arguments}")
+    job.until(lambda: "training\n" in job.output)
+    job.kill()
+    project.write({"train.py": TRAINING, "new.py": ""})
+    errors = project.train(hosts="--hosts vm1,vm0", code=2)
+    assert "a detached job on vm0" in errors
+    assert set(project.copied()) == {"train.py"} and not project.copied("vm1")
+    project.start(errors.partition("&& windlass ")[2]).finish()
+    project.train()
+    assert "new.py" in project.copied()

@@ -55,6 +55,13 @@ pub(super) enum Message {
         job: String,
         skipped: u64,
     },
+    /// Asks whether another job is detached in this copy. A job that has a `stop_command` is detached itself.
+    Claim {
+        job: String,
+        stop_command: Option<String>,
+    },
+    /// The command that stops that other job, if there is one.
+    Claimed(Option<String>),
     /// Starts to answer probes with this identity.
     Listen {
         identity: String,

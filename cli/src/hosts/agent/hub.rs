@@ -92,6 +92,7 @@ async fn run_linked(
     };
     tokio::spawn(async move { attachment::serve(&served, controller, listener, on_action).await });
     let end = lead(agent, job, links, &journal, (stops, reasons), signals).await;
+    agent.claim = None;
     journal.end(end.unwrap_or_else(|failure| JobEnd::Failed(0, failure.message())));
     journal.close(is_detached).await;
     Ok(())

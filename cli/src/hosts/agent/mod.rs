@@ -1,6 +1,7 @@
 //! Implements the hidden `windlass node`, which prepares one host as the controller asks, and then does its part of the job.
 
 mod attachment;
+mod claim;
 mod exchange;
 mod hub;
 mod journal;
@@ -29,6 +30,7 @@ use super::scratch::ScratchDirectory;
 use crate::error::{Failure, OrExit, Outcome};
 use crate::ui::print;
 use attachment::Attachment;
+use claim::Claim;
 use journal::{Found, Journal};
 use probe::Prober;
 use workspace::Workspace;
@@ -40,6 +42,7 @@ pub(crate) async fn serve() -> Outcome<()> {
         environment: BTreeMap::new(),
         workspace: Workspace::default(),
         scratch: ScratchDirectory::create()?,
+        claim: None,
     };
     print(&format!("\n{GREETING}{VERSION}\n"))?;
     let [input, output] = [io::stdin().as_fd(), io::stdout().as_fd()]
@@ -84,6 +87,8 @@ struct Agent {
     environment: BTreeMap<String, OsString>,
     workspace: Workspace,
     scratch: ScratchDirectory,
+    /// Exists while its job runs, if that is detached.
+    claim: Option<Claim>,
 }
 
 impl Agent {
@@ -104,6 +109,12 @@ impl Agent {
                     Some(found) => return Ok(Some(Part::Attach(found, skipped))),
                     None => controller.send(Message::Found(false)),
                 },
+                Message::Claim { job, stop_command } => {
+                    let other = self
+                        .claim(&job, stop_command)
+                        .or_fail(Exit::System, "could not claim the directory")?;
+                    controller.send(Message::Claimed(other));
+                }
                 Message::Listen { identity } => {
                     controller
                         .send(Message::Listening { port: prober.insert(Prober::listen(&identity)?).port });
@@ -128,6 +139,14 @@ impl Agent {
             }
         }
         Ok(None)
+    }
+
+    /// Its own claim comes first, so that two commands that start together cannot miss each other.
+    fn claim(&mut self, job: &str, stop_command: Option<String>) -> io::Result<Option<String>> {
+        self.claim = stop_command.map(|command| Claim::new(job.to_owned(), command)).transpose()?;
+        let other = claim::conflict(job)?;
+        self.claim.take_if(|_| other.is_some());
+        Ok(other)
     }
 
     fn variable(&self, name: &str) -> Option<OsString> {

@@ -19,6 +19,7 @@ use crate::hosts::files::relative;
 use crate::hosts::hardware::hostname;
 use crate::hosts::message::LOCALHOST;
 use crate::run_dir::{RUNS, RunLocation};
+use crate::ui::shell;
 
 /// Holds the name of the hosts' copies of the working directory. It outlives a change of this machine's name.
 const NAME_FILE: &str = ".windlass/.name";
@@ -148,6 +149,13 @@ impl Job {
         let unique = (self.mode == Mode::Attached).then(|| (std::process::id(), SystemTime::now()));
         let command = (words, script, &self.hosts[0].name, self.directory_on(&self.hosts[0]), unique);
         format!("{:016x}", xxh3_64(format!("{command:?}").as_bytes()))
+    }
+
+    /// The shell command that stops this job once it is detached.
+    pub(super) fn stop_command(&self) -> String {
+        let mut words = Vec::from_iter(std::env::args_os().skip(1).map(|word| shell::path(word.as_ref())));
+        words.insert(1, "--stop".into());
+        format!("cd {} && windlass {}", shell::path(&self.directory), words.join(" "))
     }
 
     /// The working directory on a host, and whether it is a copy. A copy repeats the whole path of the original, so that

@@ -66,9 +66,11 @@ async fn attach_or_start(job: &Job, downloads: &mut Downloads<'_>) -> Outcome<Ve
     job.new_run.iter().try_for_each(RunLocation::check_is_free)?;
     let sources = job.sources.check_and_digest(&download::all_downloads())?;
     logins.extend(try_join_all(job.hosts[logins.len()..].iter().map(|host| Login::open(job, host))).await?);
+    let infos =
+        try_join_all(job.hosts.iter().zip(&mut logins).map(|(host, login)| claim(job, host, login))).await?;
     job.sources.report_left_out(job.is_quiet);
     let outdated = downloads.outdated();
-    let hosts = prepare(job, &mut logins, (&sources, &outdated)).await?;
+    let hosts = prepare(job, &mut logins, infos, (&sources, &outdated)).await?;
     downloads.forget(&outdated);
     check_outputs(job, &mut logins[0]).await?;
     start(job, hosts, &mut logins).await?;
@@ -76,6 +78,24 @@ async fn attach_or_start(job: &Job, downloads: &mut Downloads<'_>) -> Outcome<Ve
         remark(&format!("note: the job continues if this command ends\nhint: {}", follow::DETACHED_HINT));
     }
     Ok(logins)
+}
+
+/// Has a host enter the working directory, unless copying to it would change the files of a detached job.
+async fn claim(job: &Job, host: &HostSpec, login: &mut Login) -> Outcome<HostInfo> {
+    let info = login.enter(job, host).await?;
+    if !info.is_copy {
+        return Ok(info);
+    }
+    let stop_command = (job.mode == Mode::Detached).then(|| job.stop_command());
+    match login.ask(Message::Claim { job: job.id.clone(), stop_command }).await? {
+        Message::Claimed(None) => Ok(info),
+        Message::Claimed(Some(stop)) => Err(Failure::usage(format!(
+            "a detached job on {} is using the files of this directory",
+            host.name
+        ))
+        .with_hint(format!("wait for it, work in a copy of this directory, or stop it with: {stop}"))),
+        _ => Err(login.unexpected()),
+    }
 }
 
 /// Links the prepared hosts to the first one, which then starts the leader.
@@ -141,12 +161,19 @@ struct Listening {
 /// The files that the hosts need, and the earlier results that they must set aside.
 type Changes<'a> = (&'a Digested, &'a [PathBuf]);
 
-async fn prepare(job: &Job, logins: &mut [Login], changes: Changes<'_>) -> Outcome<Vec<Host>> {
+async fn prepare(
+    job: &Job,
+    logins: &mut [Login],
+    infos: Vec<HostInfo>,
+    changes: Changes<'_>,
+) -> Outcome<Vec<Host>> {
     let authority = RunAuthority::new("hosts").or_exit(Exit::System)?;
-    let setups = (0..).zip(&job.hosts).zip(logins.iter_mut()).map(async |((index, host), login)| {
-        let identity = authority.issue(Role::Server(ServerId(index))).or_exit(Exit::System)?;
-        set_up(job, host, login, identity.to_pem(), changes).await
-    });
+    let setups = (0..).zip(&job.hosts).zip(logins.iter_mut().zip(infos)).map(
+        async |((index, host), (login, info))| {
+            let identity = authority.issue(Role::Server(ServerId(index))).or_exit(Exit::System)?;
+            set_up(job, host, login, info, identity.to_pem(), changes).await
+        },
+    );
     let listening = try_join_all(setups).await?;
     let probes = logins.iter_mut().enumerate().map(|(index, login)| probe(login, index, &listening));
     let reached = try_join_all(probes).await?;
@@ -173,10 +200,10 @@ async fn set_up(
     job: &Job,
     host: &HostSpec,
     login: &mut Login,
+    info: HostInfo,
     identity: &str,
     changes: Changes<'_>,
 ) -> Outcome<Listening> {
-    let info = login.enter(job, host).await?;
     let copied = if info.is_copy { upload(job, login, changes).await? } else { 0 };
     let Message::Listening { port } = login.ask(Message::Listen { identity: identity.to_owned() }).await?
     else {
