@@ -82,9 +82,12 @@ model.fit(x, y, batch_size=2, epochs=5, verbose=0, callbacks=[Record(), windlass
 
 def start(workspace, source, mode, flags=""):
     every = "2steps" if mode == "fedavg" else "3steps"
-    checkpoints = [] if "init_process_group" in source else ["--checkpoint-every", every]
+    python, script = workspace.write(source)
+    is_ddp = "init_process_group" in source
+    script = [python, "-m", "windlass", script] if is_ddp else [python, script]
+    checkpoints = [] if is_ddp else ["--checkpoint-every", every]
     command = ["windlass", "train", "--run-dir", "run", "--workers", 2, "--mode", mode, *checkpoints]
-    return workspace.start(*command, *flags.split(), "--", *workspace.write(source), env=IMPORT_PATH)
+    return workspace.start(*command, *flags.split(), "--", *script, env=IMPORT_PATH)
 
 
 def pids(workspace, rank):

@@ -23,7 +23,7 @@ for epoch in {loop}(3):
     {edit}
 windlass.torch.finish(model)
 """
-VALIDATE = ", validate=lambda: ({'loss': model.weight.item()}, 1)"
+VALIDATE = ", validate=lambda model: ({'loss': model.weight.item()}, 1)"
 # Each step adds 1 to the weight. Worker 0 limits the update of a round to 0.25, and worker 1 to 0.5.
 LIMIT = "start + 0.25 * (1 + windlass.rank())"
 CLIP = f"model.weight.data.clamp_(max={LIMIT})"

@@ -36,6 +36,10 @@ NORMALIZE_HINT = (
     "to match that, give all workers equal batches with drop_last=True, sum the loss, and divide it by "
     "windlass.mean() of the total weight"
 )
+LATE_EDIT_HINT = (
+    "to make the change a part of each worker's update, as at a site, pass validate= to join(), or use "
+    "windlass.train_clients()"
+)
 
 Kind = Literal[
     "batches",
@@ -45,6 +49,7 @@ Kind = Literal[
     "examples",
     "frozen",
     "isolated models",
+    "late edits",
     "loss factors",
     "loads",
     "stream examples",
@@ -67,6 +72,13 @@ def record(kind: Kind, key: str, value: Any) -> None:
     """Records something to compare between the workers that use this key."""
     if len(records := _records.setdefault(kind, {})) < _RECORDS_MAX:
         records[key] = value
+
+
+def record_latest(kind: Kind, key: str, value: Any) -> None:
+    """Like `record`, but makes room by forgetting the oldest record."""
+    if len(records := _records.setdefault(kind, {})) >= _RECORDS_MAX:
+        del records[next(iter(records))]
+    records[key] = value
 
 
 def describe_dataset(dataset: Any) -> _fingerprint.Fingerprint:
@@ -235,6 +247,12 @@ def _differences(link: Launcher, own: dict[str, Any], first: dict[str, Any]) -> 
             "differs from that of the joined batch, as it does under DDP"
         )
         yield Difference("loss-normalization", problem, NORMALIZE_HINT)
+    if any(ours != theirs for ours, theirs in pairs("late edits")):
+        problem = (
+            f"worker 0 and {worker} changed their parameters in different ways after their batches, when "
+            "the updates of that round had already been sent"
+        )
+        yield Difference(_ERROR, problem, LATE_EDIT_HINT)
     if any(ours != theirs for ours, theirs in pairs("client weights")):
         yield Difference(
             "different-weights",
