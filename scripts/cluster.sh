@@ -79,6 +79,7 @@ done
 : >"$private/observed"
 windlass watch --identity "$private/observer.pem" --coordinator "$coordinator" --record "$run" >"$private/observed" 2>&1 &
 observer=$!
+running="$running $observer"
 until grep -q '^waiting for' "$private/observed" || ! kill -0 "$observer" 2>/dev/null; do sleep 0.1; done
 for ((rank = 0; rank < workers; rank++)); do
     windlass-worker --identity "$private/worker-$rank.pem" --coordinator "$coordinator" &
@@ -86,14 +87,21 @@ for ((rank = 0; rank < workers; rank++)); do
 done
 echo "Monitor the run with: windlass top $coordinator --identity $private/observer.pem" >&2
 
-# 6. Every process exits with code 0 when the run is complete. `wait` on a failed one ends this script.
+# 6. Every process exits with code 0 when the run is complete. The first one that fails ends this script.
 while [ -n "$running" ]; do
     sleep 0.2
     alive=""
     for pid in $running; do
-        if kill -0 "$pid" 2>/dev/null; then alive="$alive $pid"; else wait "$pid"; fi
+        if kill -0 "$pid" 2>/dev/null; then
+            alive="$alive $pid"
+        else
+            wait "$pid" || {
+                code=$?
+                [ "$pid" != "$observer" ] || tail -n 3 "$private/observed" >&2
+                exit "$code"
+            }
+        fi
     done
     running="$alive"
 done
-wait "$observer" || { tail -n 3 "$private/observed"; echo "note: the evaluations during training were not recorded"; } >&2
 windlass eval "$run"

@@ -1,6 +1,7 @@
 """scripts/cluster.sh trains in every kind of mode, and leaves no process or private key behind."""
 
 import contextlib
+import itertools
 import json
 import os
 import re
@@ -13,6 +14,7 @@ from pathlib import Path
 import pytest
 
 SCRIPT = Path(__file__).parents[2] / "scripts/cluster.sh"
+README, GUIDE = "README.md", "docs/guides/multi-node.md"
 SMALL = ["--model=softmax", "--servers=2", "--workers=2"]
 ENDLESS = [*SMALL, "--epochs=1000", "--step-time=const:100ms"]
 TIMEOUT_S = 300
@@ -106,16 +108,45 @@ def test_its_example_is_ranked_on_equal_terms(tmp_path):
     }
 
 
-@pytest.mark.ci
-def test_the_script_in_the_readme_trains(tmp_path):
-    section = (
-        (SCRIPT.parents[1] / "README.md").read_text().partition("## Start servers and workers by script")[2]
-    )
+def run_documented_script(page: str, directory: Path, path: str) -> subprocess.CompletedProcess[str]:
+    """Runs the launch script of a page on a free port, with the programs on `path`."""
+    section = (SCRIPT.parents[1] / page).read_text().partition("## Start servers and workers")[2]
     with socket.socket(type=socket.SOCK_DGRAM) as free:
         free.bind(("127.0.0.1", 0))
         script = section.split("```")[1].removeprefix("sh").replace("7171", str(free.getsockname()[1]))
-    output = subprocess.check_output(["bash", "-ec", script], cwd=tmp_path, text=True, timeout=TIMEOUT_S)
-    assert re.search(r"test accuracy 9\d", output)
+    environment = os.environ | {"PATH": path}
+    return subprocess.run(
+        ["bash", "-c", script],
+        cwd=directory,
+        env=environment,
+        capture_output=True,
+        text=True,
+        timeout=TIMEOUT_S,
+    )
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("page", [README, GUIDE])
+def test_the_documented_script_trains(tmp_path, page):
+    done = run_documented_script(page, tmp_path, os.environ["PATH"])
+    assert done.returncode == 0 and re.search(r"test accuracy 9\d", done.stdout), done.stderr
+
+
+@pytest.mark.parametrize(
+    ("page", "failing"),
+    [
+        *itertools.product(
+            [README, GUIDE], ["", "plan --mode", "server-0.pem", "worker-0.pem", "worker-1.pem"]
+        ),
+        (GUIDE, "observer.pem"),
+    ],
+)
+def test_the_documented_script_fails_if_a_process_does(tmp_path, page, failing):
+    for name in "windlass", "windlass-ps", "windlass-worker":
+        (tmp_path / name).write_text(f'#!/bin/sh\ncase "$*" in *"{failing or "nothing"}"*) exit 9 ;; esac\n')
+        (tmp_path / name).chmod(0o755)
+    done = run_documented_script(page, tmp_path, f"{tmp_path}:{os.environ['PATH']}")
+    assert done.returncode == (9 if failing else 0), done.stderr
 
 
 @pytest.mark.parametrize(("send", "number"), [(os.killpg, signal.SIGINT), (os.kill, signal.SIGTERM)])
@@ -126,11 +157,12 @@ def test_an_interrupt_stops_every_process(start, send, number):
     cluster.finish(130)
 
 
-def test_a_failed_process_stops_the_others(start):
+@pytest.mark.parametrize("identity", ["server-1.pem", "worker-1.pem", "observer.pem"])
+def test_a_failed_process_stops_the_others(start, identity):
     cluster = start(*ENDLESS)
     cluster.wait_until_training()
-    (worker,) = (pid for pid, command in cluster.processes().items() if "worker-1.pem" in command)
-    os.kill(worker, signal.SIGKILL)
+    (process,) = (pid for pid, command in cluster.processes().items() if identity in command)
+    os.kill(process, signal.SIGKILL)
     cluster.finish(128 + signal.SIGKILL)
 
 
