@@ -33,7 +33,9 @@ pub use connections::flow_control::limits;
 pub use coordinator::event_log::compaction::is_push_event;
 pub use coordinator::profiles::LastStatus;
 pub use coordinator::{DECISIONS_FILE, EVENTS_FILE, has_run_started};
-pub use run::directory::{CHECKPOINTS_DIRECTORY, MODEL_FILE, PLAN_FILE, STATUS_FILE, SUMMARY_FILE};
+pub use run::directory::{
+    CHECKPOINTS_DIRECTORY, MODEL_FILE, PLAN_FILE, STATUS_FILE, SUMMARY_FILE, read_plan,
+};
 pub use run::process::evaluates_rows_on_demand;
 pub use runtime::PEER_IDLE_TIMEOUT;
 pub use server::{ServerOptions, ServerRole, serve, serve_with_idle_timeout};

@@ -2,9 +2,9 @@
 
 use std::io::{ErrorKind, Write};
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use clap::{Parser, ValueEnum};
@@ -14,8 +14,11 @@ use windlass_common::ids::ServerId;
 use windlass_common::plan::Plan;
 use windlass_process::{Failure, OrExit, configure_process, interrupted, log_to_stderr, report};
 use windlass_ps::aggregator::rule::{self, RuleSource};
-use windlass_ps::{MODEL_FILE, ServerOptions, ServerRole, has_run_started, serve};
+use windlass_ps::{MODEL_FILE, ServerOptions, ServerRole, has_run_started, read_plan, serve};
 use windlass_transport::{Identity, Role, TransportError};
+
+/// The delay between attempts to listen on a port that is in use.
+const PORT_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Run one parameter server, which holds a part of the model and applies the workers' pushes
 ///
@@ -53,7 +56,8 @@ struct Flags {
     run_dir: Option<PathBuf>,
     /// Resume the run in --run-dir from its latest valid checkpoint, on server 0
     ///
-    /// A run without checkpoints starts over.
+    /// A run without checkpoints starts over. The plan must match the one in --run-dir. Only a plain --resume
+    /// can change the learning rate or the length of the run.
     #[arg(long, value_name = "WHEN", value_enum, num_args = 0..=1, require_equals = true,
           default_missing_value = "begun", requires = "plan")]
     resume: Option<ResumeWhen>,
@@ -110,7 +114,11 @@ fn run(flags: Flags) -> Result<(), Failure> {
             let text = std::fs::read_to_string(&path).with_context(name).or_exit(Exit::Input)?;
             let mut plan = Plan::parse(&text).with_context(name).or_exit(Exit::Input)?;
             let run_directory = flags.run_dir.unwrap_or_else(|| PathBuf::from("runs").join(&plan.name));
-            if flags.resume == Some(ResumeWhen::Auto) && run_directory.join(MODEL_FILE).exists() {
+            let is_complete = run_directory.join(MODEL_FILE).exists();
+            if let Some(when) = flags.resume.filter(|_| is_complete || has_run_started(&run_directory)) {
+                check_same_run(&run_directory, &plan, when)?;
+            }
+            if flags.resume == Some(ResumeWhen::Auto) && is_complete {
                 let name = run_directory.display();
                 let _ = writeln!(std::io::stderr(), "{name} holds a complete run, so there is nothing to do");
                 return Ok(());
@@ -146,10 +154,18 @@ fn run(flags: Flags) -> Result<(), Failure> {
             let _ = writeln!(std::io::stdout(), "listening on {address}");
         };
         let last_port = flags.listen.port().saturating_add(flags.ports - 1);
+        let is_shard_server = matches!(options.role, ServerRole::Shards { .. });
+        let (started, port_timeout) = (Instant::now(), options.connect_timeout);
         loop {
             match serve(options.clone(), ready, interrupted(flags.exit_with_stdin)).await {
                 Err(failure) if is_port_in_use(&failure) && options.listen.port() < last_port => {
                     options.listen.set_port(options.listen.port() + 1);
+                }
+                // A server of an earlier run holds its port until the new server 0 has rejected it.
+                Err(failure)
+                    if is_port_in_use(&failure) && is_shard_server && started.elapsed() < port_timeout =>
+                {
+                    tokio::time::sleep(PORT_RETRY_DELAY).await;
                 }
                 Err(failure)
                     if flags.no_retry_on_divergence && failure.kind == Some(FailureKind::Diverged) =>
@@ -160,6 +176,32 @@ fn run(flags: Flags) -> Result<(), Failure> {
             }
         }
     })
+}
+
+/// Checks that the run in `directory` is a run of this plan.
+fn check_same_run(directory: &Path, plan: &Plan, when: ResumeWhen) -> Result<(), Failure> {
+    let mut stored = read_plan(directory).or_exit(Exit::Input)?;
+    if plan.data.schema.to_be_pooled {
+        // The run has computed the feature scale that the plan leaves open.
+        stored.data.schema.scale.clone_from(&plan.data.schema.scale);
+        stored.data.schema.to_be_pooled = true;
+    }
+    let is_complete = directory.join(MODEL_FILE).exists();
+    let other_run = "pass the plan of that run, or choose another `--run-dir`";
+    let (what, hint) =
+        match (stored.differs_in_training(plan), stored.clone().paced_as(plan).differs_in_training(plan)) {
+            (_, Some(what)) => (what, other_run),
+            (Some(what), None) if is_complete => (what, other_run),
+            (Some(what), None) if when == ResumeWhen::Auto => {
+                (what, "pass `--resume` to continue that run with this plan, or choose another `--run-dir`")
+            }
+            _ if is_complete && stored.cluster.workers != plan.cluster.workers => {
+                ("its number of workers", other_run)
+            }
+            _ => return Ok(()),
+        };
+    let message = format!("the run in {} differs from the plan in {what}", directory.display());
+    Err(Failure::usage(message).with_hint(hint))
 }
 
 fn is_port_in_use(failure: &Failure) -> bool {

@@ -20,7 +20,7 @@ use windlass_ps_core::shard::ShardState;
 use crate::checkpoint::reader;
 use crate::checkpoint::writer::{ManifestState, REFERENCE_STATE_NAME};
 use crate::clock;
-use crate::coordinator::decisions::DecisionLog;
+use crate::coordinator::decisions::{DecisionLock, DecisionLog};
 use crate::coordinator::run_counters::{RunCounters, recount_from_log};
 use crate::run::directory::AGGREGATOR_FILE;
 
@@ -56,7 +56,7 @@ pub fn write_initial_checkpoint(
 ) -> anyhow::Result<()> {
     let store = windlass_checkpoint::open(checkpoints)?;
     let number = reader::next_number(&store)?;
-    let (mut decisions, history) = DecisionLog::open(directory)?;
+    let (mut decisions, history) = DecisionLog::open(&DecisionLock::acquire(directory)?)?;
     let now = clock::now();
     let run = history.run.unwrap_or(RunId(now.0.rotate_left(20) ^ u64::from(std::process::id())));
     if history.run.is_none() {

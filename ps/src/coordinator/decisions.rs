@@ -37,6 +37,27 @@ pub(crate) struct DecisionHistory {
     pub(crate) has_external_parameters: bool,
 }
 
+/// The lock on a run's decision log, which makes a process the only server 0 of the run directory.
+#[derive(Debug)]
+pub(crate) struct DecisionLock(File);
+
+impl DecisionLock {
+    /// Locks the log in a run directory, and creates an empty one if there is none.
+    ///
+    /// # Errors
+    /// If the log cannot be opened, or another process has locked it.
+    pub(crate) fn acquire(directory: &Path) -> io::Result<Self> {
+        let path = directory.join(DECISIONS_FILE);
+        let is_new = !path.exists();
+        let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path)?;
+        lock(&file)?;
+        if is_new {
+            sync_parent(&path)?;
+        }
+        Ok(Self(file))
+    }
+}
+
 /// The durable, append-only log of a coordinator's decisions.
 #[derive(Debug)]
 pub(crate) struct DecisionLog {
@@ -51,18 +72,13 @@ pub(crate) struct DecisionLog {
 }
 
 impl DecisionLog {
-    /// Opens the log in a run directory and replays its decisions.
+    /// Opens the log and replays its decisions. The lock is held until both it and the log are dropped.
     ///
     /// # Errors
-    /// If the log cannot be created, locked or read, or if a complete line is corrupt.
-    pub(crate) fn open(directory: &Path) -> io::Result<(Self, DecisionHistory)> {
-        let path = directory.join(DECISIONS_FILE);
-        let is_new = !path.exists();
-        let mut file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path)?;
-        lock(&file)?;
-        if is_new {
-            sync_parent(&path)?;
-        }
+    /// If the log cannot be read, or if a complete line is corrupt.
+    pub(crate) fn open(lock: &DecisionLock) -> io::Result<(Self, DecisionHistory)> {
+        let mut file = lock.0.try_clone()?;
+        file.rewind()?;
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes)?;
         let mut history = DecisionHistory::default();
@@ -173,7 +189,9 @@ fn lock(file: &File) -> io::Result<()> {
                 thread::sleep(LOCK_TIMEOUT / 40)
             }
             Err(TryLockError::WouldBlock) => {
-                let message = format!("{DECISIONS_FILE} is in use by another server 0");
+                let message = format!(
+                    "{DECISIONS_FILE} is in use by another server 0; hint: stop that server, or choose another `--run-dir`"
+                );
                 return Err(io::Error::new(ErrorKind::ResourceBusy, message));
             }
             Err(TryLockError::Error(error)) => {
@@ -220,10 +238,14 @@ mod tests {
 
     use super::*;
 
+    fn open(directory: &Path) -> io::Result<(DecisionLog, DecisionHistory)> {
+        DecisionLog::open(&DecisionLock::acquire(directory)?)
+    }
+
     #[test]
     fn append_overwrites_a_torn_line() {
         let directory = tempfile::tempdir().unwrap();
-        let (mut log, _) = DecisionLog::open(directory.path()).unwrap();
+        let (mut log, _) = open(directory.path()).unwrap();
         log.record_lineage(Time(1), RunId(7), Lineage(0), None, false).unwrap();
         // Simulate a line that was cut off by a full disk and is longer than the next line.
         let path = directory.path().join(DECISIONS_FILE);
@@ -231,7 +253,7 @@ mod tests {
         OpenOptions::new().append(true).open(&path).unwrap().write_all(torn.as_bytes()).unwrap();
         log.record_lineage(Time(2), RunId(7), Lineage(1), None, false).unwrap();
         drop(log);
-        assert_eq!(DecisionLog::open(directory.path()).unwrap().1.lineage, Lineage(1));
+        assert_eq!(open(directory.path()).unwrap().1.lineage, Lineage(1));
         assert_eq!(std::fs::read_to_string(path).unwrap().lines().count(), 2);
     }
 
@@ -239,7 +261,7 @@ mod tests {
     fn decisions_survive_restart() {
         let directory = tempfile::tempdir().unwrap();
         assert!(!has_run_started(directory.path()));
-        let (mut log, history) = DecisionLog::open(directory.path()).unwrap();
+        let (mut log, history) = open(directory.path()).unwrap();
         assert_eq!(history.run, None);
         log.record_lineage(Time(1), RunId(7), Lineage(0), None, false).unwrap();
         let member =
@@ -253,8 +275,8 @@ mod tests {
         let path = directory.path().join(DECISIONS_FILE);
         let whole = std::fs::read(&path).unwrap();
         std::fs::write(&path, [&whole[..], b"{\"decision\":\"lin"].concat()).unwrap();
-        let (mut log, history) = DecisionLog::open(directory.path()).unwrap();
-        let error = DecisionLog::open(directory.path()).unwrap_err().to_string();
+        let (mut log, history) = open(directory.path()).unwrap();
+        let error = open(directory.path()).unwrap_err().to_string();
         assert!(error.contains("in use by another server 0"), "{error}");
         assert_eq!((history.run, history.lineage), (Some(RunId(7)), Lineage(1)));
         let incarnations = [(WorkerId(0), Incarnation(2)), (WorkerId(1), Incarnation(1))].into();
@@ -264,9 +286,9 @@ mod tests {
         );
         log.record_lineage(Time(5), RunId(7), Lineage(2), None, false).unwrap();
         drop(log);
-        assert_eq!(DecisionLog::open(directory.path()).unwrap().1.lineage, Lineage(2));
+        assert_eq!(open(directory.path()).unwrap().1.lineage, Lineage(2));
         std::fs::write(&path, [b"{\"decision\":\n", &whole[..]].concat()).unwrap();
-        let error = DecisionLog::open(directory.path()).unwrap_err().to_string();
+        let error = open(directory.path()).unwrap_err().to_string();
         assert!(error.contains("decisions.jsonl is corrupt at byte 0"), "{error}");
     }
 }

@@ -13,7 +13,7 @@ use windlass_ps_core::coordinator::RestorePoint;
 
 use crate::checkpoint::reader;
 use crate::clock;
-use crate::coordinator::decisions::{DECISIONS_FILE, DecisionHistory, DecisionLog};
+use crate::coordinator::decisions::{DECISIONS_FILE, DecisionHistory, DecisionLock, DecisionLog};
 use crate::coordinator::run_counters::{RunCounters, recount_from_log};
 
 /// The state with which the coordinator starts a lineage.
@@ -44,12 +44,12 @@ impl LineageStart {
     /// # Errors
     /// If the run directory or the checkpoints cannot be read, or do not match the plan.
     pub(crate) fn new(
-        directory: &Path,
+        (directory, lock): (&Path, &DecisionLock),
         plan: &Plan,
         store: &Arc<dyn Store>,
         resume: Option<ResumeFrom>,
     ) -> anyhow::Result<Self> {
-        let (decisions, history) = DecisionLog::open(directory)?;
+        let (decisions, history) = DecisionLog::open(lock)?;
         let DecisionHistory { run, lineage, membership_state, placed, has_external_parameters } = history;
         let Some(resume) = resume else {
             let run = RunId(clock::now().0.rotate_left(20) ^ u64::from(std::process::id()));

@@ -8,6 +8,7 @@ mod telemetry;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender};
@@ -85,7 +86,7 @@ pub(crate) fn spawn(
         SharedPlacement,
         oneshot::Sender<LineageEnd>,
     ),
-) -> std::io::Result<()> {
+) -> std::io::Result<JoinHandle<()>> {
     let LineageStart { run, lineage, restore, counters, decisions, aggregator_state } = start;
     let now = clock::now();
     let mut log = EventLog::open(&directory, plan.log, restore.is_some())?;
@@ -145,8 +146,7 @@ pub(crate) fn spawn(
         next_keepalive: Instant::now() + KEEPALIVE_INTERVAL,
         end_sender: Some(ended),
     };
-    std::thread::Builder::new().name("coordinator".into()).spawn(move || thread.run(&inputs))?;
-    Ok(())
+    std::thread::Builder::new().name("coordinator".into()).spawn(move || thread.run(&inputs))
 }
 
 /// The run's statistics at the cut of the checkpoint in progress. `decided` counts the coordinator's

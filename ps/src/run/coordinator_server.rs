@@ -9,7 +9,7 @@ use crossbeam::channel::{self, Sender};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{sleep, timeout};
-use windlass_checkpoint::Store;
+use windlass_checkpoint::{Store, create_directory};
 use windlass_common::exit::Exit;
 use windlass_common::ids::{ServerId, ShardId};
 use windlass_common::plan::Plan;
@@ -28,7 +28,7 @@ use crate::connections::flow_control::enable_network_threads;
 use crate::connections::meter::Meters;
 use crate::connections::secure_stream::Lobby;
 use crate::coordinator::control::ControlContext;
-use crate::coordinator::decisions::{self, DECISIONS_FILE};
+use crate::coordinator::decisions::{self, DECISIONS_FILE, DecisionLock};
 use crate::coordinator::final_model::FinalModel;
 use crate::coordinator::message::{
     CoordinatorInput, LineageEnd, PlacedShards, QUEUED_INPUTS_MAX, SharedPlacement, send_input,
@@ -36,7 +36,7 @@ use crate::coordinator::message::{
 use crate::coordinator::start::{LineageStart, ResumeFrom};
 use crate::coordinator::study_link::{StudyLink, StudyReporter};
 use crate::coordinator::thread::{self, CheckpointTarget};
-use crate::run::directory::{self, CHECKPOINTS_DIRECTORY, RunDirectory};
+use crate::run::directory::{self, CHECKPOINTS_DIRECTORY, MODEL_FILE, RunDirectory};
 use crate::run::feature_statistics::pool_feature_statistics;
 use crate::run::loading::while_loading;
 use crate::run::local_shards::{LineageSetup, LocalShards, final_report};
@@ -76,7 +76,6 @@ pub(crate) async fn run_coordinator(
     mut interrupted: InterruptSignal<'_>,
 ) -> Result<StopReason, Failure> {
     let mut resume = options.resume.then_some(ResumeFrom::Replicas(None));
-    check_run_directory(&options)?;
     let lobby = options.plan.aggregator.secure.then(Arc::<Lobby>::default);
     let built_in: Option<Box<dyn Aggregator>> =
         match (lobby.as_ref().zip(study.as_ref()), options.plan.aggregator.privacy) {
@@ -93,6 +92,7 @@ pub(crate) async fn run_coordinator(
         return Err(anyhow!("the plan has `{flag}`, but this server was started without it"))
             .or_exit(Exit::Usage);
     }
+    let lock = lock_run_directory(&options)?;
     if options.plan.data.schema.to_be_pooled {
         options.plan = match options.resume {
             true => directory::read_plan(options.run_directory).or_exit(Exit::Input)?,
@@ -100,7 +100,6 @@ pub(crate) async fn run_coordinator(
         };
     }
     enable_network_threads(endpoint, &options.plan).or_exit(Exit::Usage)?;
-    let directory = RunDirectory::create(options.run_directory, &options.plan).or_exit(Exit::System)?;
     let checkpoints = match &options.checkpoints {
         Some(place) => {
             run_blocking(|| claim_checkpoint_location(options.run_directory, &options.plan.name, place))
@@ -112,10 +111,12 @@ pub(crate) async fn run_coordinator(
             .to_string(),
     };
     let store = windlass_checkpoint::open(&checkpoints).or_exit(Exit::Usage)?;
+    let directory = RunDirectory::begin(options.run_directory, &options.plan).or_exit(Exit::System)?;
     let mut process = ProcessState::new(endpoint, local_shards, options.idle_timeout, interrupted);
     let mut has_started = false;
     loop {
-        let start = || LineageStart::new(options.run_directory, &options.plan, &store, resume.take());
+        let start =
+            || LineageStart::new((options.run_directory, &lock), &options.plan, &store, resume.take());
         let start = while_loading(endpoint, &options.plan, async || {}, start);
         let mut start = start.with_context(|| start_error_context(&options)).or_exit(Exit::Input)?;
         persist_with_retry(&mut start, &options, has_started, &mut process).await?;
@@ -144,9 +145,25 @@ pub(crate) async fn run_coordinator(
     }
 }
 
+/// Takes the run directory for as long as this server runs. If that fails, nothing in it has changed.
+fn lock_run_directory(options: &CoordinatorOptions<'_>) -> Result<DecisionLock, Failure> {
+    let path = options.run_directory;
+    // Locking creates files, so check first. Then check again, because another server 0 may have come between.
+    check_run_directory(options)?;
+    create_directory(path).or_fail(Exit::System, format!("could not create {}", path.display()))?;
+    let lock = run_blocking(|| DecisionLock::acquire(path));
+    let lock = lock.with_context(|| start_error_context(options)).or_exit(Exit::Input)?;
+    check_run_directory(options)?;
+    Ok(lock)
+}
+
 fn check_run_directory(options: &CoordinatorOptions<'_>) -> Result<(), Failure> {
     let (path, has_started) =
         (options.run_directory.display(), decisions::has_run_started(options.run_directory));
+    if options.run_directory.join(MODEL_FILE).exists() {
+        return Err(anyhow!("{path} contains a finished run; hint: choose another `--run-dir`"))
+            .or_exit(Exit::Usage);
+    }
     if !options.resume && has_started {
         let reason = anyhow!(
             "{path} already contains a run; hint: pass `--resume` to resume it, or choose another \
@@ -212,7 +229,7 @@ async fn run_lineage(
     let placement = SharedPlacement::default();
     let from_checkpoint = start.restore.as_ref().and_then(|restore| restore.checkpoint);
     let final_model = Arc::new(FinalModel::new(directory, plan).or_exit(Exit::Input)?);
-    thread::spawn(
+    let coordinator_thread = thread::spawn(
         plan.clone(),
         start,
         (directory.clone(), Arc::clone(&final_model)),
@@ -322,6 +339,8 @@ async fn run_lineage(
     process.stop_shards(&shared, matches!(end, LineageEnd::Stop(StopReason::Completed))).await;
     if !matches!(end, LineageEnd::Stop(_)) {
         shared.connections.close(end.reason());
+        // The next lineage reads the logs that this thread writes.
+        let _ = run_blocking(|| coordinator_thread.join());
         return Ok(match process.is_interrupted {
             true => LineageEnd::Stop(StopReason::failed("server 0 was interrupted")),
             false => end,

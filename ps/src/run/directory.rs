@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use windlass_checkpoint::{create_directory, write_file};
+use windlass_checkpoint::write_file;
 use windlass_common::plan::Plan;
 use windlass_common::records::{PrivacySpent, Summary};
 
@@ -26,7 +26,7 @@ pub(crate) const AGGREGATOR_FILE: &str = "aggregator.state";
 ///
 /// # Errors
 /// If the file cannot be read or parsed.
-pub(crate) fn read_plan(run_directory: &Path) -> anyhow::Result<Plan> {
+pub fn read_plan(run_directory: &Path) -> anyhow::Result<Plan> {
     let path = run_directory.join(PLAN_FILE);
     let text = fs::read_to_string(&path).with_context(|| format!("could not read {}", path.display()))?;
     Ok(Plan::parse(&text)?)
@@ -37,15 +37,8 @@ pub(crate) fn read_plan(run_directory: &Path) -> anyhow::Result<Plan> {
 pub(crate) struct RunDirectory(PathBuf);
 
 impl RunDirectory {
-    /// Creates the directory and writes the plan. Rejects a directory that already holds a final model.
-    pub(crate) fn create(path: &Path, plan: &Plan) -> anyhow::Result<Self> {
-        let model = path.join(MODEL_FILE);
-        anyhow::ensure!(
-            !model.exists(),
-            "{} contains a finished run; hint: choose another `--run-dir`",
-            path.display()
-        );
-        create_directory(path).with_context(|| format!("could not create {}", path.display()))?;
+    /// Writes the plan of a new launch into a directory that this process has locked.
+    pub(crate) fn begin(path: &Path, plan: &Plan) -> anyhow::Result<Self> {
         // Other ranks would mistake the final status of an earlier launch for the end of this one.
         let status = path.join(STATUS_FILE);
         if status.exists() {
@@ -104,9 +97,9 @@ mod tests {
         let plan =
             Plan::parse(include_str!("../../../tests/released/efa2f69/runs/fedavg/plan.toml")).unwrap();
         let run = tempfile::tempdir().unwrap();
-        RunDirectory::create(run.path(), &plan).unwrap().write_status(&"done").unwrap();
+        RunDirectory::begin(run.path(), &plan).unwrap().write_status(&"done").unwrap();
         assert!(run.path().join(STATUS_FILE).exists());
-        RunDirectory::create(run.path(), &plan).unwrap();
+        RunDirectory::begin(run.path(), &plan).unwrap();
         assert!(!run.path().join(STATUS_FILE).exists());
     }
 }

@@ -144,6 +144,9 @@ fn owners_are_matched_by_the_names_of_columns_and_classes() {
         workers.into_iter().chain([server]).for_each(|ended| drop(ended.well()));
     }
     assert!(model(&path.join("usual")) == model(&path.join("reordered")), "the order of columns matters");
+    // The run has added the owners' feature scale to its plan, and is still the run of that plan.
+    let again = "--identity usual-ids/server-0.pem --plan usual.toml --run-dir usual --resume=auto";
+    start("windlass-ps", &Vec::from_iter(again.split(' ')), path).end(WITHIN).well();
 
     // One class is missing in the first folder, which the plan is made of, and another in the second.
     let without = |class: &str| all.iter().filter(|row| row[3] != class).cloned().collect::<Vec<_>>();
