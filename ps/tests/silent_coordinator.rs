@@ -94,7 +94,9 @@ impl ControlStream {
 
     async fn send(&mut self, body: Body) {
         let mut bytes = AlignedVec::new();
-        Envelope { run: RunId(7), ..Envelope::default() }.header(body).encode(&mut bytes).unwrap();
+        // A server that joins for the first time knows no run.
+        let run = if let Body::JoinServer { .. } = body { RunId::default() } else { RunId(7) };
+        Envelope { run, ..Envelope::default() }.header(body).encode(&mut bytes).unwrap();
         let _ = self.sender.send(&bytes, []).await;
     }
 

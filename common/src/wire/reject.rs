@@ -16,7 +16,7 @@ use crate::ids::{
 /// The reason why a request was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, thiserror::Error)]
 pub enum Reject {
-    /// The server belongs to a different run. Join that run, or give up.
+    /// The server belongs to a different run. Give up.
     #[error("the request belongs to run {found}, but this is run {expected}")]
     WrongRun { expected: RunId, found: RunId },
     /// The request belongs to a different lineage of the run. Rejoin.
@@ -35,6 +35,10 @@ pub enum Reject {
     /// The identity is for a server beyond those in the plan. Give up.
     #[error("server {server} is not in the plan, which has {servers} servers")]
     UnknownServer { server: u32, servers: u32 },
+    /// Another process with the same identity is connected. It may have died unnoticed, so try again until
+    /// its connection would have timed out.
+    #[error("{server} is already running at {address}; hint: start each server only once")]
+    DuplicateServer { server: ServerId, address: String },
     /// The shard is on another server. Check that the plans match.
     #[error("{shard} is not on this server")]
     UnknownShard { shard: ShardId },

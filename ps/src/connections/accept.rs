@@ -7,7 +7,7 @@ use std::time::Duration;
 use rkyv::util::AlignedVec;
 use tokio::sync::RwLock;
 use tokio::time::timeout;
-use windlass_common::ids::ShardId;
+use windlass_common::ids::{RunId, ShardId};
 use windlass_common::wire::{Body, Envelope, HEADER_BYTES_MAX, Header, Reject};
 use windlass_ps_core::SessionId;
 use windlass_transport::{Connection, FrameReceiver, FrameSender, Incoming, Pool, Role};
@@ -217,6 +217,12 @@ async fn serve_stream(
                 }
                 Err(reason) => reason,
             }
+        }
+        // A process of an earlier run at this address must not take the place of its namesake.
+        Ok(Header { run, body: Body::JoinWorker { .. } | Body::JoinServer { .. }, .. })
+            if run != RunId::default() && run != shared.envelope.run =>
+        {
+            Reject::WrongRun { expected: shared.envelope.run, found: run }
         }
         Ok(header) => match &shared.control {
             Some(control) if matches!(header.body, Body::OpenStore) => {

@@ -11,10 +11,10 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 use windlass_checkpoint::{Checkpoint, CheckpointError};
 use windlass_common::exit::Exit;
-use windlass_common::ids::{ServerId, ShardId};
+use windlass_common::ids::{RunId, ServerId, ShardId};
 use windlass_common::plan::{Cadence, Plan};
 use windlass_common::wire::{
-    Body, Envelope, HEADER_BYTES_MAX, Header, InitialState, Replicas, StopReason, Welcome,
+    Body, Envelope, HEADER_BYTES_MAX, Header, InitialState, Reject, Replicas, StopReason, Welcome,
 };
 use windlass_process::{Failure, OrExit};
 use windlass_transport::{
@@ -35,6 +35,9 @@ use crate::shard::message::ShardMessage;
 
 /// The delay before rejoining the coordinator.
 const REJOIN_DELAY: Duration = Duration::from_millis(100);
+/// How long to try to join while another process has this server's identity. The coordinator needs up to 14 s to
+/// notice that a process has died.
+const DUPLICATE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The timeouts for connecting to the coordinator and for waiting for its next message.
 #[derive(Clone, Copy)]
@@ -59,6 +62,8 @@ enum LineageOutcome {
     CoordinatorLost(Failure, Duration),
     /// The connection was lost before the coordinator answered. The run may just be changing its lineage.
     JoinUnanswered(Failure),
+    /// The coordinator is connected to another process with this identity.
+    Duplicate(Failure),
 }
 
 /// A server that holds shards and joins the coordinator.
@@ -66,6 +71,8 @@ struct ShardServer<'a> {
     /// The state that outlasts a lineage.
     process: ProcessState<'a>,
     id: ServerId,
+    /// The run that this process has joined, or 0 before that. No other run admits it.
+    run: RunId,
     /// The address of server 0.
     coordinator: &'a str,
     /// The address at which peers reach this server.
@@ -85,17 +92,28 @@ pub(crate) async fn run_shard_server(
     interrupted: InterruptSignal<'_>,
 ) -> Result<StopReason, Failure> {
     let process = ProcessState::new(endpoint, local_shards, idle_timeout, interrupted);
-    let mut server = ShardServer { process, id, coordinator, advertised };
+    let mut server = ShardServer { process, id, run: RunId::default(), coordinator, advertised };
     let mut join_timeout = connect_timeout;
     // When the coordinator was lost, and why.
     let mut lost: Option<(Instant, Failure)> = None;
+    let mut duplicate_attempts = 0;
     loop {
         match (run_lineage(&mut server, join_timeout).await, &mut lost) {
             (Ok(LineageOutcome::Stop(stop)), _) => return Ok(stop),
+            (Ok(LineageOutcome::Duplicate(why)), _) => {
+                duplicate_attempts += 1;
+                // A restarted server needs only a few attempts, and is not worth a warning.
+                if duplicate_attempts == 10 {
+                    tracing::warn!(%why, "waiting in case the other process has died");
+                }
+                if REJOIN_DELAY * duplicate_attempts >= DUPLICATE_TIMEOUT {
+                    return Err(why);
+                }
+            }
             (Ok(LineageOutcome::CoordinatorLost(why, wait)), _) => {
                 tracing::warn!(%why, "rejoining");
                 join_timeout = wait.max(connect_timeout);
-                lost = Some((Instant::now(), why));
+                (lost, duplicate_attempts) = (Some((Instant::now(), why)), 0);
             }
             (Ok(LineageOutcome::JoinUnanswered(why)), None) => lost = Some((Instant::now(), why)),
             (Ok(LineageOutcome::JoinUnanswered(why)), Some((since, _)))
@@ -117,14 +135,11 @@ pub(crate) async fn run_shard_server(
 
 impl ShardServer<'_> {
     /// The message with which this server joins.
-    fn join_request(&self) -> Body {
+    fn join_request(&self) -> Header {
         let AdvertisedAddress { address, port } = self.advertised.clone();
         let json = |copy| serde_json::to_string(&copy).expect("replica information is serializable as JSON");
-        Body::JoinServer {
-            address,
-            port,
-            copies: self.process.local_shards.replicas().into_iter().map(json).collect(),
-        }
+        let copies = self.process.local_shards.replicas().into_iter().map(json).collect();
+        Envelope { run: self.run, ..Envelope::default() }.header(Body::JoinServer { address, port, copies })
     }
 }
 
@@ -174,10 +189,18 @@ async fn run_lineage(
             }
             (Envelope { run, lineage, membership, worker, incarnation }, plan, welcome)
         }
+        Header { body: Body::ControlRejected(reason @ Reject::DuplicateServer { .. }), .. } => {
+            return Ok(LineageOutcome::Duplicate(Failure::of(Exit::Run, anyhow::Error::new(reason))));
+        }
+        Header { body: Body::ControlRejected(Reject::WrongRun { .. }), .. } => {
+            let reason = "a different run is now at the coordinator's address";
+            return Ok(LineageOutcome::Stop(StopReason::failed(reason)));
+        }
         Header { body: Body::ControlRejected(reason), .. } => return Err(reason).or_exit(Exit::Run),
         Header { body: Body::Stop(stop), .. } => return Ok(LineageOutcome::Stop(stop)),
         other => return Err(unexpected(&other)).or_exit(Exit::Run),
     };
+    server.run = envelope.run;
 
     let is_recoverable = plan.checkpoints.every != Cadence::Never
         || plan.cluster.replicas > 0
@@ -349,7 +372,7 @@ fn placement(plan: &Plan, welcome: &Welcome) -> Vec<Replicas> {
 /// Sends the join request and waits for the response. Returns `None` on timeout.
 async fn join_coordinator(
     connection: &Connection,
-    join_request: Body,
+    join_request: Header,
     idle_timeout: Duration,
 ) -> Option<Result<(FrameSender, FrameReceiver, Header), Failure>> {
     let requested = async {
@@ -358,7 +381,7 @@ async fn join_coordinator(
         sender.set_stall_timeout(idle_timeout);
         receiver.set_stall_timeout(idle_timeout);
         let mut buffer = AlignedVec::new();
-        Envelope::default().header(join_request).encode(&mut buffer).or_exit(Exit::Run)?;
+        join_request.encode(&mut buffer).or_exit(Exit::Run)?;
         sender.send(&buffer, []).await.or_exit(Exit::Network)?;
         Ok((sender, receiver, buffer))
     };
@@ -371,6 +394,7 @@ async fn join_coordinator(
             Ok(Header { body: Body::NotReady { missing }, .. }) => {
                 tracing::info!(missing, "waiting for the run to start");
             }
+            Ok(Header { body: Body::Alive, .. }) => {}
             Ok(answer) => return Some(Ok((sender, receiver, answer))),
             Err(lost) => return Some(Err(lost)),
         }

@@ -77,6 +77,8 @@ pub struct Running {
     child: Child,
     stdout: Option<Receiver<Vec<u8>>>,
     stderr: Option<Receiver<Vec<u8>>>,
+    /// The part of its standard error that has already been received.
+    log_so_far: Vec<u8>,
     what: String,
 }
 
@@ -119,7 +121,7 @@ fn run(mut command: Command, what: &str) -> Running {
     let mut child = command.spawn().expect("it is a program");
     let stdout = child.stdout.take().map(collect);
     let stderr = child.stderr.take().map(collect);
-    Running { child, stdout, stderr, what: what.to_owned() }
+    Running { child, stdout, stderr, log_so_far: Vec::new(), what: what.to_owned() }
 }
 
 fn collect(mut stream: impl Read + Send + 'static) -> Receiver<Vec<u8>> {
@@ -163,6 +165,19 @@ impl Running {
         Ended { code: status.code(), stdout, stderr, took: start.elapsed() }
     }
 
+    /// Waits until its standard error contains this text.
+    ///
+    /// # Panics
+    /// If it ends before that, or writes nothing for 60 s.
+    pub fn wait_for_log(&mut self, text: &str) {
+        while !String::from_utf8_lossy(&self.log_so_far).contains(text) {
+            let Some(chunk) = self.stderr.as_ref().and_then(|chunks| chunks.recv_timeout(HANG).ok()) else {
+                panic!("{} did not log {text:?}:\n{}", self.what, String::from_utf8_lossy(&self.log_so_far));
+            };
+            self.log_so_far.extend(chunk);
+        }
+    }
+
     /// Whether it has ended.
     pub fn has_ended(&mut self) -> bool {
         self.code().is_some()
@@ -192,7 +207,9 @@ impl Running {
         let chunks = if out { self.stdout.take() } else { self.stderr.take() };
         let deadline = Instant::now() + HANG;
         let next = || chunks.as_ref()?.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok();
-        String::from_utf8_lossy(&Vec::from_iter(std::iter::from_fn(next).flatten())).into_owned()
+        let mut bytes = if out { Vec::new() } else { std::mem::take(&mut self.log_so_far) };
+        bytes.extend(std::iter::from_fn(next).flatten());
+        String::from_utf8_lossy(&bytes).into_owned()
     }
 
     /// Sends it a signal.

@@ -101,7 +101,9 @@ impl World<'_> {
             // Drop messages on the local streams of a coordinator that no longer exists.
             (StreamKind::Local(_), _) if !self.local_streams.contains(&stream) => {}
             (StreamKind::ServerControl(server), Message::Coordinator(event)) => {
-                if let coordinator::Event::ServerJoined { .. } = event {
+                if let (coordinator::Event::ServerJoined { .. }, None) =
+                    (&event, self.coordinator.session_of(server))
+                {
                     self.command_streams[server.index()] = Some(stream);
                 }
                 self.handle_coordinator_event(event);

@@ -1,10 +1,11 @@
 //! Simulates the server processes, including the shard threads, the coordinator thread and their messages.
 
 use windlass_common::ids::{Lineage, ServerId, ShardId};
-use windlass_common::wire::{Body, Report, StopReason};
+use windlass_common::wire::{Body, Reject, Report, StopReason};
 use windlass_ps_core::coordinator::{self, Effect, Event};
 use windlass_ps_core::{SessionId, Time};
 
+use super::delivery::CloseKind;
 use super::network::{DOWN, ProcessId, StreamKind, UP};
 use super::{FIRST_STRAY_SESSION, SimEvent, World};
 use crate::cluster::links::Message;
@@ -213,7 +214,27 @@ impl World<'_> {
                 let at = self.now + self.disk.sample_latency();
                 self.queue.push(at, SimEvent::ShardStateLoaded { server, generation, lineage });
             }
-            Body::NotReady { .. } => {}
+            Body::NotReady { .. } | Body::Alive => {}
+            // The coordinator has yet to notice that the server's previous connection is gone.
+            Body::ControlRejected(Reject::DuplicateServer { .. }) => {
+                self.counts.add("duplicate servers", 1);
+                let connection = self.net.streams[stream].connection.expect("the server is remote");
+                self.close_connection(connection, UP, CloseKind::Graceful);
+                // The coordinator's message on the previous connection makes this server reset it.
+                for connection in self.net.open_connections.clone() {
+                    let earlier = &self.net.connections[connection];
+                    if earlier.client == process_id && earlier.server == ServerId(0) {
+                        let reset = SimEvent::PeerClosed { connection, end: DOWN, is_graceful: false };
+                        self.queue.push(self.now + 1, reset);
+                    }
+                }
+                let shard_server = &mut self.shard_servers[server.index()];
+                shard_server.control = None;
+                let (from, generation) = (process_id, shard_server.join_attempts);
+                let connect =
+                    SimEvent::Connect { from, generation, to: ServerId(0), is_handshake_done: false };
+                self.queue.push(self.now + CONNECT_RETRY_INTERVAL_US, connect);
+            }
             Body::Command { shard, command } => self.handle_remote_command(server, shard, command),
             Body::Stop(stop) => self.exit_process(process_id, format!("the run has ended: {stop:?}"), true),
             Body::ControlRejected(reason) => self.exit_process(process_id, reason.to_string(), false),

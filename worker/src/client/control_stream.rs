@@ -188,7 +188,7 @@ impl ControlStream {
             open_stream(&connection, Priority::High, COORDINATOR, silence).await?;
         let mut buffer = AlignedVec::new();
         let worker = if let Role::Worker(worker) = endpoint.role() { worker } else { WorkerId(0) };
-        let initial_envelope = Envelope { worker, ..Envelope::default() };
+        let initial_envelope = Envelope { run: run.id(), worker, ..Envelope::default() };
         send(&mut control, &mut buffer, initial_envelope.header(request), COORDINATOR).await?;
         let (envelope, welcome) = match receive_welcome(&mut receiver, &mut buffer, silence).await {
             Err(ClientError::Protocol { what, .. }) => {
@@ -207,6 +207,7 @@ impl ControlStream {
             watch::channel(AssignedClients { membership: envelope.membership, clients });
         let sampling = Arc::default();
         let (answer, answers) = mpsc::unbounded_channel();
+        run.set_id(envelope.run);
         run.set_lineage(envelope.lineage);
         run.is_stopping.fetch_or(welcome.stage.is_stopping, Ordering::Relaxed);
         let listeners =
@@ -408,6 +409,9 @@ async fn receive_welcome(
             Body::Welcome(welcome) => return Ok((envelope, welcome)),
             Body::NotReady { missing } => tracing::info!(missing, "waiting for the run to start"),
             Body::DescribeData { plan } => return Err(ClientError::AskedForData { plan }),
+            Body::ControlRejected(Reject::WrongRun { .. }) => {
+                return Err(ClientError::Ended("a different run is now at the coordinator's address".into()));
+            }
             Body::ControlRejected(reason) => return Err(ClientError::Rejected(reason)),
             Body::Stop(stop) => return Err(ClientError::ended(&stop)),
             Body::Status(_) => {}

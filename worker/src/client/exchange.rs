@@ -386,8 +386,7 @@ impl Client {
             connect_timeout =
                 connect_timeout.max(Duration::from_secs(self.session.plan.cluster.rejoin_deadline_s));
         }
-        let (run, coordinator) = (self.session.envelope.run, &self.options.coordinator);
-        let watch = &self.watch;
+        let (coordinator, watch) = (&self.options.coordinator, &self.watch);
         let session = ControlStream::join(
             &self.endpoint,
             coordinator,
@@ -402,9 +401,6 @@ impl Client {
             return Err(ClientError::Unmasked);
         }
         self.session = session;
-        if self.session.envelope.run != run {
-            return Err(ClientError::Ended("a different run is now at the coordinator's address".into()));
-        }
         // A script cannot return to an earlier stage, and must not push into a training stage that it has not
         // reached.
         let (own_stage, run_stage) = (self.watch.stage(), self.session.welcome.stage.stage);

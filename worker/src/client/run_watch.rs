@@ -1,11 +1,11 @@
 //! Holds the run state reported by the coordinator, so that any thread can read it without access to the
 //! client.
 
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
-use windlass_common::ids::{Lineage, Stage};
+use windlass_common::ids::{Lineage, RunId, Stage};
 
 use super::error::ClientError;
 
@@ -31,6 +31,8 @@ pub struct RunWatch {
     pub(super) was_rejected: AtomicBool,
     /// Whether an update has missed its round's deadline since the last `take_lateness`.
     pub(super) was_late: AtomicBool,
+    /// The `RunId` of the run, or 0 until the client has joined one.
+    id: AtomicU64,
     /// The number of the lineage that the client last joined, which changes when the run resumes.
     lineage: AtomicU32,
     /// The run's `Stage`, as of this worker's join or its last barrier.
@@ -88,6 +90,15 @@ impl RunWatch {
 
     pub(super) fn has_rolled_back(&self) -> bool {
         *self.departure.lock() == Some(Departure::RolledBack)
+    }
+
+    /// The run that the client has joined. It names this run when it rejoins, so that no other admits it.
+    pub(super) fn id(&self) -> RunId {
+        RunId(self.id.load(Ordering::Relaxed))
+    }
+
+    pub(super) fn set_id(&self, run: RunId) {
+        self.id.store(run.0, Ordering::Relaxed);
     }
 
     /// Records the lineage that the client has joined. A new lineage means that the run has resumed, so it is

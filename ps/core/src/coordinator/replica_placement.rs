@@ -142,12 +142,11 @@ impl Coordinator {
             out.push(Effect::Send { session, body: Body::ControlRejected(reason) });
             return;
         }
-        // Rejoining is harmless before the placement, because nothing has been announced to any process. It
-        // only means that the loss of the server's previous process was detected late.
-        let may_rejoin = self.plan.cluster.replicas > 0 && (!self.is_placed() || self.has_no_shards(server));
-        if let Some(previous) = self.servers.get(&server).filter(|_| !may_rejoin) {
-            let reason = format!("{server} joined a second time, from {address} after {}", previous.address);
-            self.recover_or_fail(reason, out);
+        if let Some(first) = self.servers.get(&server) {
+            // If the first process has died, and this one has its port, any message resets the old connection.
+            out.push(Effect::Send { session: first.session, body: Body::Alive });
+            let reason = Reject::DuplicateServer { server, address: first.address.clone() };
+            out.push(Effect::Send { session, body: Body::ControlRejected(reason) });
             return;
         }
         if self.is_placed() && self.placement.drained.contains(&server) {

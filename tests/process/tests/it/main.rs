@@ -9,6 +9,7 @@ mod equal_bits;
 mod failure_kind;
 #[cfg(target_os = "linux")]
 mod killed;
+mod launched_twice;
 mod ledger;
 mod misuse;
 mod released;

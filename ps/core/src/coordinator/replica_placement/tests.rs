@@ -210,6 +210,7 @@ fn server_rejoining_before_loss_is_detected_does_not_abort_failover() {
         reason: "it is gone".into(),
         is_timeout: false,
     });
+    run.join_server(202, 1, Vec::new());
     run.join_server(102, 2, synced_replicas(2));
     let placed = run.saved_placement().expect("all servers have joined");
     assert_eq!(
