@@ -154,6 +154,28 @@ def test_timed_local_steps_do_not_wait_for_a_dead_worker(workspace):
     assert len({push["incarnation"] for push in workspace.events("applied") if push["worker"] == 1}) > 1
 
 
+def test_with_fixed_membership_async_waits_for_a_killed_worker(workspace):
+    script = """
+    import os, numpy as np, windlass
+    is_restarted = windlass.rank() == 1 and os.path.exists("killed")
+    run = windlass.join({"w": np.zeros(2)})
+    while not os.path.exists("done"):
+        run.share([run.arrays()[0] + 1], examples=1)
+        if is_restarted:
+            open("done", "w")
+        elif windlass.rank() == 1:
+            open("killed", "w")
+            os.kill(os.getpid(), 9)
+    run.finish()
+    """
+    workspace.train(script, "--workers 2 --servers 1 --mode async")
+    changes = [event for event in workspace.events("membership") if event["worker"] == 1]
+    (lost,) = (event["at_us"] for event in changes if event["what"].startswith("dead"))
+    (back,) = (event["at_us"] for event in changes if event["what"] == "joined as incarnation 2")
+    # A few pushes can overtake the command to wait.
+    assert sum(lost < push["at_us"] < back for push in workspace.events("applied")) < 20
+
+
 def test_an_elastic_run_may_finish_before_a_killed_worker_returns(workspace):
     script = """
     import os, time, numpy as np, windlass

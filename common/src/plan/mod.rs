@@ -690,6 +690,17 @@ impl Plan {
         matches!(&self.mode, Mode::Fedavg(fedavg) if fedavg.quorum < fedavg.cohort)
     }
 
+    /// Whether the run never completes without one of its workers, because its membership is fixed, and it has
+    /// neither sites, nor backup workers, nor rounds that can do without some of their clients.
+    pub fn needs_every_worker(&self) -> bool {
+        let has_spares = match &self.mode {
+            Mode::Sync { backup } => *backup > 0,
+            Mode::Fedavg(fedavg) => fedavg.quorum < fedavg.asked,
+            _ => false,
+        };
+        self.cluster.membership == Membership::Fixed && self.study.is_none() && !has_spares
+    }
+
     /// An alias that released programs may use.
     #[doc(hidden)]
     pub fn goes_on_without_workers(&self) -> bool {

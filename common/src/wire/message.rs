@@ -74,7 +74,7 @@ pub enum Body {
     DataMoments(Moments),
     /// A worker reports that it is alive, with its current step, the number of local steps taken between
     /// pushes, and its measured traffic. Sent four times per lease period, at least every 2 s, and in reply
-    /// to [`Body::Sample`]. `overruns` covers the emulated steps since the previous heartbeat.
+    /// to [`Body::Sample`] and [`Body::Ping`]. `overruns` covers the emulated steps since the previous heartbeat.
     Heartbeat {
         step: Step,
         local_steps: u64,
@@ -146,6 +146,8 @@ pub enum Body {
     /// Like [`Body::Alive`], but also requests the latest spans in the next profile. Sent while an observer
     /// is watching.
     Sample,
+    /// Asks a worker for an immediate heartbeat.
+    Ping,
     /// The run will end after a final checkpoint. Workers that are asked to terminate stay until then.
     Ending,
     /// The answer to a worker's [`Body::Ask`].
@@ -437,7 +439,7 @@ pub enum Outcome {
 pub enum WaitReason {
     /// The planned servers and workers have not all joined.
     Start,
-    /// The previous step has not been applied, because the pushes of these workers are missing.
+    /// Training cannot continue, because the pushes of these workers are missing.
     Pushes { step: Step, missing: Vec<WorkerId> },
     /// The step is complete on this shard, but the coordinator has not closed it yet.
     Close { step: Step },
@@ -479,6 +481,8 @@ pub enum ShardCommand {
     Done { worker: WorkerId },
     /// All planned processes have joined, so step 0 may begin.
     Start,
+    /// Training must not continue without these workers, so pulls wait until the list is empty.
+    Await { workers: Vec<WorkerId> },
     /// A federated round is open for these clients. Sent again when they are assigned to other workers.
     Open { step: Step, tasks: Vec<ClientTask> },
     /// Adds these held pushes to the round's running sum, which frees their memory. They count even if their

@@ -132,6 +132,11 @@ impl ByHand {
         }
     }
 
+    /// Waits until the log of server 0 contains this text.
+    pub fn wait_for_log(&mut self, text: &str) {
+        self.servers[0].wait_for_log(text);
+    }
+
     /// Sends a signal to a worker.
     pub fn signal(&self, worker: usize, signal: Signal) {
         self.workers[worker].signal(signal);

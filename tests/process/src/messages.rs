@@ -150,6 +150,7 @@ fn from_coordinator() -> Vec<Body> {
         Body::Command { shard: SHARD, command: ShardCommand::Start },
         Body::Alive,
         Body::Sample,
+        Body::Ping,
         Body::Ending,
         Body::Answer { number: 1, answer: Ok(ControlResponse::Posts(vec![None, Some(vec![1])])) },
         Body::Stopping,

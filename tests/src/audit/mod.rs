@@ -170,7 +170,8 @@ fn check_shard_staleness_bound(history: &History, bound: u64, run_is_elastic: bo
     // For each worker and version, the slowest worker's clock when that version was last sent to the worker.
     let mut slowest_clock_at_send: BTreeMap<(WorkerId, Version), u64> = BTreeMap::new();
     let mut waited = 0;
-    let mut started = false;
+    // Whether only the bound can make a pull wait.
+    let mut is_training = false;
     let mut deferred = DeferredRequests::default();
     for entry in history.entries() {
         let slowest = |clocks: &BTreeMap<WorkerId, u64>| {
@@ -189,7 +190,7 @@ fn check_shard_staleness_bound(history: &History, bound: u64, run_is_elastic: bo
                 present.clear();
                 parked.clear();
                 slowest_clock_at_send.clear();
-                started = false;
+                is_training = false;
             }
             HistoryEntry::Image(_)
             | HistoryEntry::RejoinedAfterCut(_)
@@ -211,7 +212,8 @@ fn check_shard_staleness_bound(history: &History, bound: u64, run_is_elastic: bo
                 *clock = (*clock).max(next.step.0);
             }
             HistoryEntry::Command(ShardCommand::Done { worker }) => drop(done.insert(*worker)),
-            HistoryEntry::Command(command) => started |= *command == ShardCommand::Start,
+            HistoryEntry::Command(ShardCommand::Await { workers }) => is_training = workers.is_empty(),
+            HistoryEntry::Command(command) => is_training |= *command == ShardCommand::Start,
             HistoryEntry::SnapshotRequest { .. } => {}
             HistoryEntry::Request(request) => {
                 if let Some(step) = request.pull.filter(|step| *step != Step::RESULT) {
@@ -256,7 +258,7 @@ fn check_shard_staleness_bound(history: &History, bound: u64, run_is_elastic: bo
                 | ShardAnswer::NoSnapshot(_)
                 | ShardAnswer::NotReached => {}
             },
-            HistoryEntry::Handled { .. } if started => {
+            HistoryEntry::Handled { .. } if is_training => {
                 let clock = slowest(&clocks);
                 for (worker, (session, step)) in &parked {
                     if deferred.contains(*worker, *session) {

@@ -31,6 +31,8 @@ struct PullChecker {
     held: BTreeSet<(WorkerId, Sequence, ClientId)>,
     /// The incarnation of each worker that is currently a member.
     incarnations: BTreeMap<WorkerId, Incarnation>,
+    /// Whether the coordinator has named missing workers that all pulls wait for.
+    is_awaiting_workers: bool,
     /// The workers that have finished training.
     done: BTreeSet<WorkerId>,
     /// The session and requested step of each worker's unanswered pull.
@@ -123,6 +125,7 @@ impl PullChecker {
     fn handle_command(&mut self, command: &ShardCommand) {
         match command {
             ShardCommand::Start => self.is_started = true,
+            ShardCommand::Await { workers } => self.is_awaiting_workers = !workers.is_empty(),
             ShardCommand::Done { worker } => drop(self.done.insert(*worker)),
             ShardCommand::Open { tasks, .. } => {
                 let is_new = |t: &&ClientTask| !self.tasks.is_empty() && !self.tasks.contains(t);
@@ -229,6 +232,7 @@ impl PullChecker {
         }
         let context =
             format!("{shard} gives {worker}, who asks for step {asked}, version {version} for step {step}");
+        assert!(!self.is_awaiting_workers, "{context}, when a worker is missing");
         match &plan.mode {
             Mode::Sync { .. } if !has_one_version_per_step(plan) => {
                 assert!(
@@ -302,6 +306,7 @@ impl PullChecker {
             let must_wait = match &plan.mode {
                 _ if step == Step::RESULT => !self.is_concluded,
                 _ if self.is_finished(plan) => false,
+                _ if self.is_awaiting_workers => true,
                 Mode::Sync { .. } => step.0 > self.open_step,
                 Mode::Async { .. } | Mode::Ssp { staleness: None, .. } | Mode::Fedasync { .. } => false,
                 // `assert_staleness_bound` checks these waits.

@@ -24,7 +24,7 @@ use windlass_common::layout::Layout;
 use windlass_common::placement::Placement;
 use windlass_common::plan::Plan;
 use windlass_common::wire::{
-    self, Body, ClientTask, Report, SettledPushRecord, ShardCommand, StopReason, WorkerReport,
+    self, Body, ClientTask, Report, SettledPushRecord, ShardCommand, StopReason, Traffic, WorkerReport,
 };
 use windlass_ps_core::coordinator::{self, Coordinator};
 use windlass_ps_core::shard::{self, Shard};
@@ -271,6 +271,12 @@ impl<'a> Cluster<'a> {
         match (link.from, message) {
             (Node::Shard(shard), Message::Reply(reply)) => {
                 driver.handle_reply(shard, reply, &mut self.gradients, &mut requests);
+            }
+            (_, Message::Control(Body::Ping, ..)) => {
+                let (step, traffic) = (driver.step(), Traffic::default());
+                let session = self.worker_slots[&worker].session;
+                let heartbeat = coordinator::Event::Heartbeat { session, step, local_steps: 0, traffic };
+                return self.send_to_coordinator(node, heartbeat);
             }
             (_, Message::Control(body, incarnation, _)) => {
                 driver.handle_control(body, incarnation, &mut self.gradients, &mut requests);

@@ -367,6 +367,7 @@ impl CoordinatorHarness {
             | ShardCommand::RequestStop
             | ShardCommand::DropRestartPoint
             | ShardCommand::Start
+            | ShardCommand::Await { .. }
             | ShardCommand::Open { .. }
             | ShardCommand::Fold { .. }
             | ShardCommand::Close { .. }

@@ -89,6 +89,8 @@ pub(super) fn command(command: &ShardCommand) -> String {
             format!("settle {}@{incarnation} {}{missing}", worker_name(*worker), resume_point(*at))
         }
         ShardCommand::Start => "start".into(),
+        ShardCommand::Await { workers } if workers.is_empty() => "stop waiting".into(),
+        ShardCommand::Await { workers } => format!("wait for {}", worker_names(workers)),
         ShardCommand::Open { step, tasks: asked } => format!("open step={step} for {}", tasks(asked)),
         ShardCommand::Close { step, cohort: entries }
         | ShardCommand::CloseWith { step, cohort: entries, .. } => {

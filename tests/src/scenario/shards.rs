@@ -307,6 +307,10 @@ impl ShardHarness {
                 }
             }
             "start" => ShardCommand::Start,
+            "await" => {
+                let workers = command.words.iter().map(|word| command::parse_worker(word));
+                ShardCommand::Await { workers: workers.collect::<Result<_, _>>()? }
+            }
             "settle" => {
                 let worker = command.worker()?;
                 let incarnation = self.incarnations.get(&worker).copied().unwrap_or_default();

@@ -236,6 +236,7 @@ impl World<'_> {
         slot.control_received_at = now;
         match body {
             Body::NotReady { .. } | Body::AssignClients { .. } => {}
+            Body::Ping => self.write_heartbeat(worker, stream),
             Body::ControlRejected(Reject::LeaseExpired { .. } | Reject::Stalled { .. }) => {
                 slot.is_evicted = true;
                 if slot.is_waiting() {
@@ -341,14 +342,19 @@ impl World<'_> {
     pub(super) fn send_heartbeat(&mut self, worker: WorkerId, generation: u32, control: Option<usize>) {
         let slot = &self.worker_slots[worker.index()];
         let is_at_work = matches!(slot.phase, WorkerPhase::Working | WorkerPhase::BackingOff);
-        let (Some(stream), Some(driver)) = (control, &slot.driver) else { return };
+        let (Some(stream), Some(_)) = (control, &slot.driver) else { return };
         if slot.generation == generation && slot.control == control && is_at_work && self.is_open(stream) {
-            let (session, step) = (SessionId(stream as u64), driver.step());
-            let event =
-                coordinator::Event::Heartbeat { session, step, local_steps: 0, traffic: Default::default() };
-            self.send(stream, UP, Message::Coordinator(event));
+            self.write_heartbeat(worker, stream);
             self.schedule_heartbeat(worker);
         }
+    }
+
+    fn write_heartbeat(&mut self, worker: WorkerId, stream: usize) {
+        let Some(driver) = &self.worker_slots[worker.index()].driver else { return };
+        let (session, step) = (SessionId(stream as u64), driver.step());
+        let event =
+            coordinator::Event::Heartbeat { session, step, local_steps: 0, traffic: Default::default() };
+        self.send(stream, UP, Message::Coordinator(event));
     }
 
     /// Makes a worker rejoin after a shard rejected it and the coordinator sent no reason in time.

@@ -85,6 +85,8 @@ pub(crate) struct ControlStream {
     /// The step reported in each heartbeat.
     step: Arc<AtomicU64>,
     heartbeat_task: Option<AbortHandle>,
+    /// Notified when the coordinator asks for an immediate heartbeat.
+    pinged: Arc<Notify>,
     /// The sequence number of the last request, used to find its response in `answers`.
     last_request_number: u64,
     /// The coordinator's responses, each with the sequence number of its request.
@@ -133,6 +135,8 @@ struct Listeners {
     assignment_sender: watch::Sender<AssignedClients>,
     /// Forwards the coordinator's responses to `ControlStream::request`.
     answers: mpsc::UnboundedSender<NumberedAnswer>,
+    /// Wakes the heartbeat task.
+    pinged: Arc<Notify>,
     /// The shared state that records when the run is stopping, ending or rolled back.
     run: Arc<RunWatch>,
 }
@@ -205,13 +209,18 @@ impl ControlStream {
         let clients = welcome.clients.as_slice().into();
         let (assignment_sender, assigned) =
             watch::channel(AssignedClients { membership: envelope.membership, clients });
-        let sampling = Arc::default();
+        let (sampling, pinged) = (Arc::default(), Arc::default());
         let (answer, answers) = mpsc::unbounded_channel();
         run.set_id(envelope.run);
         run.set_lineage(envelope.lineage);
         run.is_stopping.fetch_or(welcome.stage.is_stopping, Ordering::Relaxed);
-        let listeners =
-            Listeners { message_sender, assignment_sender, answers: answer, run: Arc::clone(run) };
+        let listeners = Listeners {
+            message_sender,
+            assignment_sender,
+            answers: answer,
+            pinged: Arc::clone(&pinged),
+            run: Arc::clone(run),
+        };
         tokio::spawn(listen(receiver, buffer, silence, Arc::clone(&sampling), listeners));
         let step = Arc::new(AtomicU64::new(welcome.next.step.0));
         let control = Arc::new(Mutex::new(control));
@@ -227,6 +236,7 @@ impl ControlStream {
             control,
             step,
             heartbeat_task: None,
+            pinged,
             last_request_number: 0,
             answers,
         })
@@ -235,11 +245,11 @@ impl ControlStream {
     /// Starts sending heartbeats, which continue until this session is dropped.
     pub(crate) fn start_heartbeats(&mut self, mut heartbeat: Heartbeat) {
         let (control, step, envelope) = (Arc::clone(&self.control), Arc::clone(&self.step), self.envelope);
-        let sampling = Arc::clone(&self.sampling);
+        let (pinged, sampling) = (Arc::clone(&self.pinged), Arc::clone(&self.sampling));
         let task = tokio::spawn(async move {
             let mut buffer = AlignedVec::new();
             loop {
-                heartbeat.wait_until_due(&sampling.requested).await;
+                heartbeat.wait_until_due(&pinged, &sampling.requested).await;
                 let header = envelope.header(heartbeat.body(Step(step.load(Ordering::Relaxed))));
                 let sent = send(&mut *control.lock().await, &mut buffer, header, COORDINATOR).await;
                 if let Err(error) = sent {
@@ -426,7 +436,7 @@ async fn listen(
     mut buffer: AlignedVec<16>,
     silence: Duration,
     sampling: Arc<ProfileSampling>,
-    Listeners { message_sender, assignment_sender, answers, run }: Listeners,
+    Listeners { message_sender, assignment_sender, answers, pinged, run }: Listeners,
 ) {
     loop {
         let message = match receive_header(&mut receiver, &mut buffer, COORDINATOR, silence).await {
@@ -450,6 +460,10 @@ async fn listen(
                     CoordinatorMessage::Stop(StopReason::failed(reason.to_string()), None)
                 }
                 Body::NotReady { .. } | Body::Alive => continue,
+                Body::Ping => {
+                    pinged.notify_one();
+                    continue;
+                }
                 Body::Sample => {
                     sampling.requested.notify_one();
                     continue;

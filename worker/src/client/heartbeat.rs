@@ -47,12 +47,15 @@ impl Heartbeat {
         }
     }
 
-    /// Waits until the next heartbeat is due, or the coordinator requests a profile sample.
-    pub(super) async fn wait_until_due(&mut self, sample_requested: &Notify) {
+    /// Waits until the next heartbeat is due, or the coordinator requests one or a profile sample.
+    pub(super) async fn wait_until_due(&mut self, pinged: &Notify, sample_requested: &Notify) {
         // Sample requests arrive about once per interval, so wait slightly longer after one. The replies then
         // replace the regular heartbeats, and watching a run adds no messages.
         let delay = if self.was_sample_requested { self.interval * 5 / 4 } else { self.interval };
-        self.was_sample_requested = timeout(delay, sample_requested.notified()).await.is_ok();
+        self.was_sample_requested = tokio::select! {
+            sample = timeout(delay, sample_requested.notified()) => sample.is_ok(),
+            () = pinged.notified() => false,
+        };
         if self.was_sample_requested {
             self.timeline.sample(Instant::now());
         }

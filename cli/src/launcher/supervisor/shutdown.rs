@@ -160,11 +160,10 @@ impl Supervisor {
     }
 
     /// Notes a script that has failed after the end of training. One that was restarted too late to rejoin could
-    /// only fail, and the run has done without it.
+    /// only fail, which is no error if the run may do without it.
     pub(super) fn on_late_failure(&mut self, exited: Exited) {
-        if self.processes.restarts.of(exited.role) > 0
-            && was_lost_at_end(self.processes.directory(), exited.role)
-        {
+        let was_lost = was_lost_at_end(self.processes.directory(), exited.role);
+        if was_lost && self.processes.restarts.of(exited.role) > 0 && !self.plan.needs_every_worker() {
             // The other workers of a round take over its clients, unless it has data of its own.
             let has_moved = matches!(self.plan.mode, Mode::Fedavg(_)) && !self.plan.has_own_clients();
             let name = name_of(exited.role);
@@ -174,7 +173,7 @@ impl Supervisor {
                      trained on [absent-worker]"
                 ));
             }
-        } else if self.plan.is_federation() && was_lost_at_end(self.processes.directory(), exited.role) {
+        } else if self.plan.is_federation() && was_lost {
             self.failed_site.get_or_insert(exited);
         } else {
             self.failed_script.get_or_insert(exited);

@@ -4,10 +4,10 @@
 //! have done so, training ends whether or not it has reached its goal, and each worker receives the final
 //! parameters.
 //!
-//! A worker that receives `Finished` leaves, and its clock no longer blocks other workers. When every worker
-//! has left or is lost, and at least one has left, the lost workers' pushes are settled under an unused
-//! incarnation, and each shard delivers its final parameters. `Completion` tracks the delivery. A server that
-//! is lost before it has delivered is handled in the same way as during training.
+//! A worker that receives `Finished` leaves, and its clock no longer blocks other workers. When at least one
+//! worker has left, and the others have left or are lost but not required, the lost workers' pushes are
+//! settled under an unused incarnation, and each shard delivers its final parameters. `Completion` tracks the
+//! delivery. A server that is lost before it has delivered is handled in the same way as during training.
 
 use std::collections::BTreeSet;
 
@@ -90,14 +90,14 @@ impl Coordinator {
         self.broadcast_command(&ShardCommand::Conclude, out);
     }
 
-    /// Starts collecting the final parameters once no worker is active. After any worker has been told that
-    /// training reached its goal, lost workers do not need to rejoin.
+    /// Starts collecting the final parameters once a worker has been told that training reached its goal,
+    /// and no worker is active or required.
     pub(super) fn finish_if_all_gone(&mut self, out: &mut Vec<Effect>) {
         if self.phase == Phase::Training
             && self.plan.study.is_none()
             && !self.is_rolling_back()
             && self.first_finished().is_some()
-            && self.workers.values().all(|w| !w.is_active())
+            && self.workers.values().all(|w| self.is_excused(w))
         {
             if self.stages.is_idle() && !self.completion.is_concluded {
                 // The workers left without requesting the final parameters, and observers are still waiting
@@ -131,16 +131,17 @@ impl Coordinator {
         }
     }
 
-    /// Ends training once every participating worker is done. If the goal has been reached, this does not
-    /// wait for lost workers to rejoin.
+    /// Ends training once every participating worker is done. If the goal has been reached, this waits
+    /// only for those lost workers that are required.
     pub(super) fn conclude_if_all_done(&mut self, out: &mut Vec<Effect>) {
         let is_training_complete = self.is_training_complete();
         let members = self.workers.iter().filter(|(id, w)| {
             (w.is_member || !self.is_elastic()) && (w.is_active() || !self.is_excluded(**id))
         });
         let mut members = members.map(|(_, worker)| worker);
-        let has_ended =
-            |w: &Worker| w.is_done || w.state == WorkerState::Left || is_training_complete && !w.is_active();
+        let has_ended = |w: &Worker| {
+            w.is_done || w.state == WorkerState::Left || is_training_complete && self.is_excused(w)
+        };
         let is_result_requested = self.plan.study.is_none() && self.workers.values().any(|w| w.is_done);
         let is_result_requested = is_result_requested && self.are_finishes_flushed();
         if self.phase == Phase::Training
@@ -218,6 +219,8 @@ impl Coordinator {
         let is_finished = self.is_training_complete();
         if !is_finished && now >= since.plus_seconds(FINISH_CONFIRMATION_TIMEOUT_S) {
             self.fail(format!("{left} left before training finished"), out);
+        } else if self.workers.values().any(|w| self.is_required(w)) {
+            self.fail_if_end_is_stalled(now, since, out);
         } else if now >= transferred.plus_seconds(timeout_s.max(FINISH_CONFIRMATION_TIMEOUT_S)) {
             // These workers are still connected but have not left. The final model can be collected without
             // them.
@@ -230,6 +233,20 @@ impl Coordinator {
                 out.push(Effect::WorkerEvent { worker: *id, description });
             }
             self.finish_if_all_gone(out);
+        }
+    }
+
+    /// Fails the run if a required worker is connected, but has neither left nor made progress for too long
+    /// since the first worker left.
+    fn fail_if_end_is_stalled(&mut self, now: Time, since: Time, out: &mut Vec<Effect>) {
+        let timeout_s = self.plan.cluster.stall_deadline_s;
+        let is_stalled = |w: &Worker| {
+            let progressed_at = w.last_step_at.max(w.last_transfer_at).max(since);
+            w.is_active() && self.is_required(w) && now >= progressed_at.plus_seconds(timeout_s)
+        };
+        if let Some((id, worker)) = self.workers.iter().find(|(_, w)| is_stalled(w)) {
+            let step = worker.step;
+            self.fail(format!("{id} has blocked the end of the run at step {step} for {timeout_s} s"), out);
         }
     }
 

@@ -409,6 +409,7 @@ impl Coordinator {
             (worker.last_heartbeat_at, worker.step, worker.last_step_at) = (Some(now), next.step, now);
             let clients = self.client_assignment.clients_of(id);
             out.push(Effect::Send { session, body: self.welcome_message(Some(id), next, clients) });
+            self.record_sign_of_life(id);
         }
         match self.phase {
             Phase::Gathering => self.start_if_ready(now, out),
@@ -490,6 +491,7 @@ impl Coordinator {
         out: &mut Vec<Effect>,
     ) {
         let Some(id) = self.worker_for_session(session) else { return };
+        self.record_sign_of_life(id);
         let Some(worker) = self.workers.get_mut(&id) else { return };
         if worker.state == WorkerState::Silent {
             worker.state = WorkerState::Active;

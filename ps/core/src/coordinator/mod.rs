@@ -8,6 +8,7 @@
 //! pushes. Each coordinator serves exactly one lineage. After a rollback or failover, the shell creates a new
 //! coordinator from a `RestorePoint`, and every process rejoins.
 
+mod attendance;
 mod averaging;
 mod checkpoints;
 mod completion;
@@ -52,6 +53,7 @@ pub use federated::{
 pub use replica_placement::{FAILOVER_JOIN_TIMEOUT_S, PLACEMENT_RETRY_S, ReplicaInfo};
 pub use windlass_common::records::LineagePlacement;
 
+use crate::coordinator::attendance::Attendance;
 use crate::coordinator::averaging::RestartPointTracker;
 use crate::coordinator::checkpoints::CheckpointScheduler;
 use crate::coordinator::completion::Completion;
@@ -107,6 +109,7 @@ pub struct Coordinator {
     /// The primary and standby server of each shard.
     placement: ReplicaPlacement,
     workers: BTreeMap<WorkerId, Worker>,
+    attendance: Attendance,
     /// The handling of a worker's unfinished pushes when it leaves or rejoins.
     rejoin_rule: RejoinRule,
     /// The worker that trains each client.
@@ -280,6 +283,7 @@ impl Coordinator {
             servers: BTreeMap::new(),
             placement: ReplicaPlacement::default(),
             workers: plan.cluster.possible_workers().map(worker).collect(),
+            attendance: Attendance::default(),
             rejoin_rule: rules::rejoin_rule(&plan),
             client_assignment: plan.hosts(&planned),
             observers: Observers::default(),
@@ -408,6 +412,9 @@ impl Coordinator {
         if !is_routine {
             self.advance(now, out);
         }
+        if !is_routine || self.attendance.is_waiting() {
+            self.await_missing_workers(now, out);
+        }
         self.track_study_progress(&out[first_effect..]);
     }
 
@@ -442,6 +449,9 @@ impl Coordinator {
             }
             Report::Records(records) => {
                 self.progress.add_records(shard, &records);
+                if shard == ShardId(0) {
+                    records.iter().for_each(|record| self.record_sign_of_life(record.worker));
+                }
                 self.track_rejections(shard, &records, out);
             }
             Report::Paused { checkpoint, next } => self.on_shard_paused(shard, checkpoint, next, out),
@@ -623,6 +633,7 @@ impl Coordinator {
             Phase::Training => {
                 self.expire_leases(now, out);
                 self.check_worker_timeouts(now, out);
+                self.ping_quiet_workers(now, out);
                 if self.rounds.is_some() && self.phase == Phase::Training {
                     self.close_if_due(now, out);
                 }

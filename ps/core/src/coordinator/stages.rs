@@ -213,7 +213,7 @@ impl Coordinator {
         let is_awaited = |id: WorkerId, worker: &Worker| {
             let is_away = match self.is_elastic() {
                 true => !worker.is_member,
-                false => self.is_excluded(id) || (self.is_training_complete() && !worker.is_active()),
+                false => self.is_excluded(id) || (self.is_training_complete() && self.is_excused(worker)),
             };
             let has_arrived = worker.reached_stage > self.stages.stage && worker.is_active();
             !is_away && !has_arrived && !worker.has_left()

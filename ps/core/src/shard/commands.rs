@@ -25,7 +25,10 @@ impl<B: PushedGradient> Shard<B> {
         // A standby has no uploads, so an assignment is replicated through a dedicated log entry.
         let is_local = matches!(
             command,
-            ShardCommand::Finalize | ShardCommand::Assign { .. } | ShardCommand::Flush { .. }
+            ShardCommand::Finalize
+                | ShardCommand::Assign { .. }
+                | ShardCommand::Flush { .. }
+                | ShardCommand::Await { .. }
         );
         if !is_checkpoint_command && !is_local {
             self.log_command(now, &command, out);
@@ -110,6 +113,11 @@ impl<B: PushedGradient> Shard<B> {
             }
             ShardCommand::Start => {
                 self.has_started = true;
+                self.awaited_workers.clear();
+                self.release_parked(now, out);
+            }
+            ShardCommand::Await { workers } => {
+                self.awaited_workers = workers;
                 self.release_parked(now, out);
             }
             ShardCommand::Open { step, tasks } => {

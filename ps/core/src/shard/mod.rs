@@ -119,6 +119,8 @@ pub struct Shard<B> {
     /// This shard's part of the embedding tables.
     tables: Tables,
     has_started: bool,
+    /// The missing workers that all pulls wait for.
+    awaited_workers: Vec<WorkerId>,
     /// The first step that has not been applied.
     open_step: Step,
     /// The examples and pushes processed so far, and the time of the last update.
@@ -287,6 +289,7 @@ impl<B: PushedGradient> Shard<B> {
             tables: Tables::new(plan, id),
             ledger: Ledger::new(rules::outcomes_max(plan)),
             has_started: false,
+            awaited_workers: Vec::new(),
             open_step: Step(0),
             counters: UpdateCounters::default(),
             held: BTreeMap::new(),

@@ -137,6 +137,9 @@ impl<B: PushedGradient> Shard<B> {
             return (!self.is_concluded)
                 .then(|| WaitReason::Result { training: self.ledger.training_members().collect() });
         }
+        if !self.awaited_workers.is_empty() {
+            return Some(WaitReason::Pushes { step, missing: self.awaited_workers.clone() });
+        }
         // The total number of held pushes is usually below the limit, which avoids counting this worker's
         // pushes.
         let is_at_limit = |limit: usize| self.held.len() >= limit && self.held_count(worker) >= limit;

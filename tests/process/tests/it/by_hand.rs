@@ -3,6 +3,8 @@
 use std::process::Command;
 use std::time::Duration;
 
+use rustix::process::Signal;
+use windlass_process_tests::by_hand::ByHand;
 use windlass_process_tests::{
     Running, mnist, model, program, reserve_address, start, start_with, summary, text, until,
 };
@@ -51,6 +53,19 @@ fn workers_first_then_servers_gives_the_same_bits_as_the_launcher() {
     let launched = path.join("launched");
     windlass(&format!("train --quiet {flags} --run-dir {}", text(&launched))).end(within).well();
     assert_eq!(model(&by_hand), model(&launched));
+}
+
+#[test]
+fn async_leaves_a_killed_worker_its_part_of_the_steps() {
+    // Worker 0 could take all 200 steps before the lease expires.
+    let flags = "--mode async --model softmax --batch-size 30 --epochs 0.1 --step-time const:15ms --lease 4";
+    let mut run = ByHand::start(1, 2, flags, None);
+    run.pushes(4);
+    run.signal(1, Signal::KILL);
+    run.wait_for_log("no heartbeat");
+    run.restart(1);
+    let steps = run.finish().steps(1);
+    assert!(steps >= 20, "worker 1 took {steps} steps after its restart");
 }
 
 #[test]
