@@ -389,7 +389,7 @@ def test_a_worker_without_its_snapshot_does_not_get_the_optimizer_state_of_anoth
                     os.kill(os.getpid(), 9)
         print("momentum", optimizer.state[model.weight]["momentum_buffer"].item(), "at the end")
     """
-    workspace.train(source, f"{QUIET} --workers 2")
+    workspace.train(source, f"{QUIET} --workers 2 --restarts 2")
     assert (workspace.path / "killed").exists() and "momentum 0.0 at the end" in workspace.log(1)
 
 

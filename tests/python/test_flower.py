@@ -185,6 +185,9 @@ def start(workspace, flags="", *, app=APP, fault="", launcher=("windlass", "flow
     overrides = " ".join(f"{name}={json.dumps(value)}" for name, value in settings.items())
     if launcher[0] == "windlass" and "--resume" not in flags:
         flags += " --run-dir run" + " --workers 2" * ("--workers" not in flags)
+    if fault.startswith("kill"):
+        # The app appends to the logs that the tests read.
+        flags += " --restarts 2"
     arguments = "app", "--clients", CLIENTS, "--run-config", overrides, *flags.split()
     return workspace.start(*launcher, *arguments, env={"FAULT": fault})
 

@@ -110,7 +110,7 @@ def loss_of(model):
     ],
 )
 def test_two_workers_match_plain_pytorch_although_a_process_is_killed(workspace, kind, mode):
-    done = train(workspace, f"--mode {mode} {MODES[mode]}", script.__file__, kind, "kill")
+    done = train(workspace, f"--mode {mode} {MODES[mode]} --restarts 2", script.__file__, kind, "kill")
     assert (workspace.path / "killed-follower").exists() and "first step" not in done.stderr
     expected, draws = plain_pytorch(workspace, mode), set()
     assert_close(workspace.model(), expected)

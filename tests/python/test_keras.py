@@ -1,6 +1,7 @@
 """Keras scripts train as they would in one process, run in every mode, and survive restarts."""
 
 import csv
+import shutil
 import sys
 from pathlib import Path
 
@@ -206,15 +207,18 @@ def test_layers_adapted_to_a_partition(workspace):
     source = """
 x, y = windlass.shard(X, Y)
 lookup, normalization = layers.IntegerLookup(), layers.Normalization()
-lookup.adapt(windlass.shard(np.arange(10)))
+lookup.adapt(np.arange(10))
 normalization.adapt(x)
 model = keras.Sequential([keras.Input((4,)), normalization, layers.Dense(1)])
 model.compile("sgd", "mse")
 model.fit(x, y, verbose=0, callbacks=[windlass.keras.Share()])
 save("predictions", [model.predict(X, verbose=0)])
 """
-    assert "different vocabularies" in train(workspace, source, "--workers 2", "tensorflow").stderr
+    assert "statistics of worker 0" in train(workspace, source, "--workers 2", "tensorflow").stderr
     assert_identical(load(workspace, "predictions-0"), load(workspace, "predictions-1"))
+    shutil.rmtree(workspace.path / "run")
+    partitioned = source.replace("np.arange(10)", "windlass.shard(np.arange(10))")
+    assert "different vocabularies" in train(workspace, partitioned, "--workers 2", "tensorflow", 5).stderr
 
 
 @slow

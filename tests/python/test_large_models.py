@@ -94,7 +94,7 @@ def peaks_until_exit(launcher):
 
 
 def test_a_script_may_load_for_longer_than_the_timeouts(workspace):
-    flags = "--workers 2 --join-timeout 6 --rejoin-timeout 6"
+    flags = "--workers 2 --join-timeout 6 --rejoin-timeout 6 --restarts 2"
     workspace.train(SLOW_TO_LOAD.format(seconds="9 * windlass.rank()"), flags)
     assert (workspace.path / "killed").exists()
 

@@ -116,7 +116,7 @@ def test_parameter_groups_added_in_skipped_epochs_are_restored(workspace):
     assert result(done) == pytest.approx(result(workspace.run(*workspace.write(source))), abs=1e-5)
 
 
-def test_a_loop_in_a_function_resumes_whatever_its_variables_are(workspace):
+def test_the_variables_of_a_function_are_checked_without_calling_the_script_s_code(workspace):
     source = """
     import os, pathlib, numpy as np, windlass
     class Odd(list):
@@ -132,6 +132,5 @@ def test_a_loop_in_a_function_resumes_whatever_its_variables_are(workspace):
             run.share([run.arrays()[0] + 1], examples=10)
     main()
     """
-    done = workspace.train(source, "--workers 1 --mode fedavg")
-    assert workspace.model()["w"] == [6]
-    assert "warning:" not in done.stderr
+    done = workspace.train(source, "--workers 1 --mode fedavg", code=5)
+    assert "the script's loop changes `count`" in done.stderr and "warning:" not in done.stderr

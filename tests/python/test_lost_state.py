@@ -103,10 +103,9 @@ def test_sparse_pushes_send_running_statistics_in_full(workspace):
 
 
 @requires("torch")
-def test_a_negative_variance_in_the_final_model_is_reported(workspace):
-    done = workspace.train(batch_norm(), "--workers 1 --pull-codec topk:2%")
-    assert workspace.model()["running_var"].min() < 0
-    assert "running_var is negative" in done.stderr
+def test_sparse_pulls_send_running_statistics_in_full(workspace):
+    workspace.train(batch_norm(), "--workers 1 --pull-codec topk:2%")
+    assert_matches_pytorch(workspace.model())
 
 
 @pytest.mark.slow

@@ -121,7 +121,7 @@ def test_the_metric_chooses_the_best_model(workspace):
     """
     done = workspace.train(source, "--workers 1 --evaluate-every 1 --metric mae")
     assert load_file(workspace.path / "run/best.safetensors")["w"][0] == 1
-    assert "(mae 0.0000)" in done.stdout and workspace.summary()["test_metric"] == 3
+    assert "(selected on the test set" in done.stdout and workspace.summary()["test_metric"] == 3
 
 
 def test_a_scripts_metric_tunes_in_its_direction_and_stays_text(workspace):

@@ -186,6 +186,6 @@ windlass.train_clients(fit, [np.zeros(2), np.ones(2), np.array(0)], clients=1, r
 
 
 @pytest.mark.parametrize("flags", ["", "--optimizer momentum --lr 1"])
-def test_a_variance_that_overshoots_is_reported(workspace, flags):
-    done = workspace.train(BATCH_NORM, f"--mode fedavg --workers 1 {flags}")
-    assert ("[negative-variance]" in done.stderr) == bool(flags)
+def test_a_variance_bypasses_the_optimizer_of_the_servers(workspace, flags):
+    workspace.train(BATCH_NORM, f"--mode fedavg --workers 1 {flags}")
+    assert workspace.model()["parameter1"] == pytest.approx(0.01)

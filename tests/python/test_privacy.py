@@ -120,7 +120,7 @@ class TestOpacus:
         kills = random.Random(seed).sample(range(1, 30), 2)
         source = private(kills=kills, setup="torch.manual_seed(0)", state="engine.accountant")
         # An elastic run could finish before the worker has restarted.
-        done = workspace.train(source, f"--workers 2 --servers 1 --membership fixed {flags}")
+        done = workspace.train(source, f"--workers 2 --servers 1 --membership fixed --restarts 2 {flags}")
         steps = steps_of(workspace, 0)
         assert done.stderr.count("restarting it") == 2 and "fixed seed" in done.stderr
         assert counted_steps(workspace, 0) == len(steps)
@@ -131,7 +131,7 @@ class TestOpacus:
         schedulers = """opacus.schedulers.ExponentialNoise(optimizer, gamma=2),
             opacus.schedulers.LambdaGradClip(optimizer, scheduler_function=lambda epoch: epoch + 1),
             torch.optim.lr_scheduler.LambdaLR(optimizer, lambda epoch: 0.5**epoch)"""
-        workspace.train(private(kills=[14], schedulers=schedulers), "--workers 1 --mode fedavg")
+        workspace.train(private(kills=[14], schedulers=schedulers), "--workers 1 --mode fedavg --restarts 2")
         found = {(step["epoch"], *step["settings"]) for step in steps_of(workspace, 0)}
         assert found == {(0, 1, 1, 0.01), (1, 2, 2, 0.005), (2, 4, 3, 0.0025)}
 
@@ -180,7 +180,6 @@ def test_a_site_s_unseeded_generators_never_repeat_those_of_another_site_or_thei
     study.invite("a", "b")
     sites = [study.join(name, "--", *command, name) for name in "ab"]
     finish(*sites, study.server)
-    assert "before it joined follow from the run's seed" in sites[0].finish().stderr
     files = [(study.workspace.path / f"{name}.jsonl").read_text().splitlines() for name in "ab"]
     from_python, from_numpy = zip(*(json.loads(line) for lines in files for line in lines), strict=True)
     assert len(set(from_python)) == len(from_python) >= 8

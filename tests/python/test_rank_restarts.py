@@ -86,7 +86,7 @@ def assert_matches_one_process(workspace):
     "victim", ["worker", pytest.param("server-0.pem", marks=slow), pytest.param("server-1.pem", marks=slow)]
 )
 def test_all_ranks_continue_from_the_script_s_checkpoint(workspace, victim):
-    launcher = start_paused(workspace, "--servers 2")
+    launcher = start_paused(workspace, "--servers 2 --restarts 2")
     if victim == "worker":
         kill_rank_1(workspace)
     else:

@@ -234,7 +234,7 @@ def test_a_killed_script_is_restarted(workspace):
         "if windlass.rank() == 1 and step == 5 and not os.path.exists('killed'): "
         "pathlib.Path('killed').touch(); os.kill(os.getpid(), signal.SIGKILL)"
     )
-    done = workspace.train(least_squares(each_step=kill), "--workers 2")
+    done = workspace.train(least_squares(each_step=kill), "--workers 2 --restarts 2")
     assert re.search("worker 1 .*SIGKILL.*restart", done.stderr)
     assert result(workspace, 0) == result(workspace, 1)
 

@@ -117,11 +117,10 @@ def test_keras_normalizes_with_the_statistics_of_the_pooled_data(study):
 
 @requires("torch")
 @pytest.mark.ci
-def test_the_organizer_is_warned_that_a_codec_keeps_the_buffers_of_the_sample(study):
-    study.serve(
-        f"{study.describe(*study.workspace.write(DATA + TORCH), 0)} --sites 2 --rounds 3 --push-codec int8"
-    )
-    assert "the buffer center keeps the value" in study.server.output
+def test_a_codec_does_not_round_the_buffers_that_sites_compute(study):
+    data, model, output = run_study(study, TORCH, serve="--push-codec sign --pull-codec int8")
+    np.testing.assert_allclose(model["center"], np.concatenate(data).mean(0), rtol=1e-4)
+    assert "borrowed-statistics" not in output
 
 
 @pytest.mark.slow

@@ -150,7 +150,6 @@ TORCH_CASES = {
         "--mode async",
         "1.bias has no gradient",
     ),
-    "frozen and weight decay": ("train(join())", "--mode fedavg --weight-decay 0.1", "shrinks the frozen"),
     "frozen on one worker": (
         "batches = join(); model[0].weight.data.add_(windlass.rank()); train(batches)",
         "--mode async",
@@ -397,7 +396,7 @@ main()
 
 @requires("torch")
 def test_a_loop_in_a_function_resumes_with_one_note_about_its_variables(workspace):
-    done = workspace.train(TORCH.format(body=RESTARTED), "--workers 1 --servers 1")
+    done = workspace.train(TORCH.format(body=RESTARTED), "--workers 1 --servers 1 --restarts 2")
     assert "epochs [1, 2, 3]" in done.stdout and done.stderr.count("unless they are in state=") == 1
 
 

@@ -10,6 +10,7 @@ import io
 import os
 import sys
 import types
+from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -19,6 +20,8 @@ import numpy as np
 from ._sources import is_user_file
 
 _NUMBERS = (type(None), bool, int, float, np.number, np.bool_)
+# A subclass of the script's own could run any code.
+_CONTAINERS = (list, dict, set, deque, defaultdict, OrderedDict, Counter)
 # Larger or deeper containers are compared by their length.
 _ITEMS_MAX, _DEPTH_MAX = 32, 2
 # These append lines with timestamps, which no two runs have in common.
@@ -61,7 +64,7 @@ class LoopVariables:
             return None
         if _is_record(kind):
             value = getattr(value, "__dict__", {})
-        elif not issubclass(kind, (list, dict, set)):
+        elif kind not in _CONTAINERS:
             return None
         if not depth or len(value) > _ITEMS_MAX:
             return len(value)

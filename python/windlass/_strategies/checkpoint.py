@@ -45,14 +45,7 @@ def load(connection: Connection, starting_digest: str, resume: bool) -> None:
     elif saved["position"] is None or any(starts_over for starts_over, *_ in found.values()):
         if saved["position"] is None or unrestored is not None:
             reason = unrestored or "the checkpoint does not say where in the script it was taken"
-            if launcher.must_resume_exactly and saved.get("has_noise"):
-                launcher.stop_run(f"{reason}, and starting over would spend its privacy budget again")
-            warn(
-                "starts-over",
-                f"{reason}, so training starts again from its first step",
-                hint="to continue from the checkpoint, loop over windlass.epochs() or windlass.steps(), and "
-                "keep the variables that the loop changes in state=",
-            )
+            connection.restart_point["forsaken"] = saved["digests"], reason, saved.get("has_noise", False)
         connection.restart_point["repeats"] = saved["reached"]
     else:
         connection.restart_point |= {"saved": saved, "digests": [digest, *saved["digests"][1:]]}
@@ -106,10 +99,27 @@ class Checkpoints:
                 note(_OWN_CHECKPOINT)
                 saved, self._connection.is_skipping = None, False
             digests[1:] = [digest]
+            if forsaken := self._point.pop("forsaken", None):
+                self._explain_starting_over(*forsaken)
         is_unchanged, self._saved = saved is self._saved, None
         if saved is not None:
             self._head_for(saved)
         return is_unchanged
+
+    def _explain_starting_over(self, saved_digests: list[str], reason: str, has_noise: bool) -> None:
+        """Only now is it known whether the script has loaded its own checkpoint after joining."""
+        launcher = self._connection.launcher
+        if saved_digests[1:] != self._point["digests"][1:] and not self._point["has_moved"]:
+            del self._point["repeats"]
+            return note(_OWN_CHECKPOINT)
+        if launcher.must_resume_exactly and has_noise:
+            launcher.stop_run(f"{reason}, and starting over would spend its privacy budget again")
+        warn(
+            "starts-over",
+            f"{reason}, so training starts again from its first step",
+            hint="to continue from the checkpoint, loop over windlass.epochs() or windlass.steps(), and keep "
+            "the variables that the loop changes in state=",
+        )
 
     def _head_for(self, saved: dict[str, Any]) -> None:
         launcher, tensors = self._connection.launcher, saved["tensors"]

@@ -8,7 +8,7 @@ import keras
 
 from .. import _session
 from .._batches import Batch, deliver
-from .._errors import warn
+from .._errors import refused, warn
 from .._runtime import _partition
 from .._runtime._launcher import launcher, world_size
 from .._session import session
@@ -170,8 +170,7 @@ class _Fit:
             )
         if is_first_start and (own := _preprocessing.vocabulary_hash()) is not None:
             if abs(_metrics.mean(strategy, own, 1, "vocabularies") - own) > 1e-3:
-                warn(
-                    "different-preprocessing",
+                raise refused(
                     "the workers have different vocabularies, so the same index means different tokens",
                     hint="call adapt() on the whole dataset, before windlass.shard()",
                 )
