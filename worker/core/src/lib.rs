@@ -107,6 +107,8 @@ pub struct Worker {
     latest_buffer: usize,
     /// The sequence number and step of the next push.
     next: ResumePoint,
+    /// The step of the last completed pull. Unlike `next`, it does not change when the worker rejoins.
+    pulled_step: Step,
     /// The push that is waiting for acknowledgments, if any.
     in_flight: Option<InFlightPush>,
     /// A push that every shard has received, according to the resume point at the last rejoin. It may only be
@@ -173,6 +175,12 @@ impl Worker {
     /// step.
     pub fn step(&self) -> Step {
         self.next.step
+    }
+
+    /// Returns the step that the caller is computing for. If the pull after its push returns this step again,
+    /// the push did not count. It differs from [`step`](Self::step) if the worker has rejoined since the pull.
+    pub fn pulled_step(&self) -> Step {
+        self.pulled_step
     }
 
     /// Returns the version of the worker's latest parameters from the first shard.
@@ -632,7 +640,7 @@ impl Worker {
             self.complete_held_push(out);
             self.wants_parameters = false;
             self.next.step = Step(step.0.saturating_sub(self.lookahead));
-            (self.is_ready, self.latest_buffer) = (true, incoming);
+            (self.is_ready, self.latest_buffer, self.pulled_step) = (true, incoming, self.next.step);
             out.push(Effect::Ready { step: self.next.step });
         }
     }

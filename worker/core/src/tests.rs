@@ -498,3 +498,16 @@ fn repeated_push_retains_its_base_version() {
         assert!(matches!(sent[..], [Effect::Send { push: Some(push), .. }] if push.base == base), "{sent:?}");
     }
 }
+
+#[test]
+fn push_after_a_failover_between_exchanges_is_seen_not_to_count() {
+    let mut worker = Worker::new(1, AckPolicy::HeldInRound);
+    handle(&mut worker, admitted(resume_at(2, 2)));
+    handle(&mut worker, Event::Pull);
+    reply(&mut worker, 0, parameters_reply(2, 2));
+    // The shards know only the round of the worker's last push.
+    handle(&mut worker, restored(resume_at(2, 1), true));
+    let computed_for = worker.pulled_step();
+    assert!(handle(&mut worker, PUSH).contains(&Effect::PushCompleted(PushResult::Unused)));
+    assert_eq!(reply(&mut worker, 0, parameters_reply(2, 2)), [Effect::Ready { step: computed_for }]);
+}

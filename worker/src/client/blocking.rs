@@ -405,7 +405,7 @@ impl BlockingClient {
         loop {
             self.client()?.attached_rows = Arc::clone(&rows);
             self.client()?.attached_metrics.clone_from(&metrics);
-            let (pushed, step) = (gradient(self)?, self.client()?.step());
+            let (pushed, step) = (gradient(self)?, self.client()?.core.pulled_step());
             match self.push_pull_input(pushed, work, parameters)? {
                 Next::Step(next) if next == step => self.client()?.core.repeat_push(),
                 next => return Ok(next),

@@ -60,7 +60,8 @@ impl OverlappedPush {
             true => inner.layout.ranges().map(|variable| variable.start).collect(),
             false => Vec::new(),
         };
-        let (step, from, pool) = (inner.step(), inner.layout.total() as usize, inner.pool.clone());
+        let (step, from, pool) =
+            (inner.core.pulled_step(), inner.layout.total() as usize, inner.pool.clone());
         let rows = Arc::clone(&inner.attached_rows);
         let (gradient_sender, incoming) = client.push_pull_streamed(work, !codec.is_elementwise())?;
         Ok(Self {
