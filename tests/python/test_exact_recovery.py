@@ -13,7 +13,7 @@ from workspace import requires
 
 pytestmark = [pytest.mark.ci, requires("torch")]
 
-# Each step adds 1 to the weight, so the model counts the steps that it has got. An epoch has 4 on each worker.
+# Each step adds 1 to the weight, so the model counts its steps. An epoch has 4 on each worker.
 STEPS = 20
 COMMON = """
 import json, os, time, faults, windlass
@@ -66,7 +66,8 @@ for epoch in range(5): train(epoch)
 """,
     "keras": f"""{COMMON}
 import keras, numpy as np, windlass.keras
-model = keras.Sequential([keras.Input((1,)), keras.layers.Dense(1, use_bias=False, kernel_initializer="zeros")])
+layer = keras.layers.Dense(1, use_bias=False, kernel_initializer="zeros")
+model = keras.Sequential([keras.Input((1,)), layer])
 model.compile(keras.optimizers.SGD(1.0), loss=lambda _, output: -output)
 
 class Record(keras.callbacks.Callback):

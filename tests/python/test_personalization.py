@@ -35,7 +35,8 @@ def assert_absent(directory, arrays):
 
 
 def test_a_rehearsal_with_killed_workers_matches_the_oracle(workspace):
-    workspace.run(*"windlass train --run-dir run --workers 2 --mode fedavg --restarts 2 --".split(), *SCRIPT, 0, "kill", 3)
+    command = "windlass train --run-dir run --workers 2 --mode fedavg --restarts 2 --"
+    workspace.run(*command.split(), *SCRIPT, 0, "kill", 3)
     for worker, expected in enumerate(oracle([[0, 1]] * 8)[-1]):
         assert_close(model(workspace, f"run/worker-{worker}"), expected)
     assert_identical(model(workspace, "run/model"), model(workspace, "run/worker-0"))

@@ -34,12 +34,14 @@ FEDAVG = "--mode fedavg --workers 2"
 
 KERAS = """
 import keras, numpy as np, windlass.keras
-model = keras.Sequential([keras.Input((1,)), keras.layers.Dense(1, use_bias=False, kernel_initializer="zeros")])
+layer = keras.layers.Dense(1, use_bias=False, kernel_initializer="zeros")
+model = keras.Sequential([keras.Input((1,)), layer])
 model.compile(keras.optimizers.SGD(1.0), loss=lambda _, output: -output)
 
 class Clip(keras.callbacks.Callback):
     def on_epoch_begin(self, epoch, logs): self.start = model.get_weights()[0]
-    def on_epoch_end(self, epoch, logs): model.set_weights([np.minimum(model.get_weights()[0], self.start + 0.25)])
+    def on_epoch_end(self, epoch, logs):
+        model.set_weights([np.minimum(model.get_weights()[0], self.start + 0.25)])
 
 x = np.ones((8, 1))
 model.fit(x, x, batch_size=2, epochs=3, verbose=0, callbacks=[windlass.keras.Share(), Clip()])

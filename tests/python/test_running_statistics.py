@@ -43,7 +43,8 @@ windlass.torch.finish(model)
 """
 KERAS = """
 import keras, numpy as np, windlass.keras
-model = keras.Sequential([keras.Input((2,)), keras.layers.BatchNormalization(momentum=0.1), keras.layers.Dense(1)])
+layers = [keras.layers.BatchNormalization(momentum=0.1), keras.layers.Dense(1)]
+model = keras.Sequential([keras.Input((2,)), *layers])
 model.compile("sgd", "mse")
 
 class Check(keras.callbacks.Callback):

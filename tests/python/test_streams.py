@@ -246,7 +246,8 @@ torch.nn.modules.module.register_module_forward_pre_hook(record)
 def test_a_resumed_epoch_repeats_its_order_or_warns(workspace, generator, setup, mode):
     stream = f"Stream(lambda: ({{'id': i}} for i in {generator}.sample(range(48), 48)))"
     script = SCRIPT.format(setup=GENERATORS + KILLED + setup, datasets=stream)
-    errors = workspace.train(script, f"--workers 2 --mode {mode} --checkpoint-every 4steps --restarts 2").stderr
+    flags = f"--workers 2 --mode {mode} --checkpoint-every 4steps --restarts 2"
+    errors = workspace.train(script, flags).stderr
     assert ("begins with another batch" in errors) == bool(setup) and "then differ" not in errors
     assert len(workspace.json("seen-1.json")[-1]) < 24, "the worker has resumed in mid-epoch"
     lines = "".join(path.read_text() for path in workspace.path.glob("ids-*")).splitlines()
@@ -263,7 +264,8 @@ if os.path.exists("killed"):
 """
     stream = "Stream(lambda: ({'id': i} for i in random.sample(range(48), 48)[rank::2]))"
     script = SCRIPT.format(setup=GENERATORS + NO_PARTITION + KILLED + earlier * is_upgraded, datasets=stream)
-    assert ("[resumed-order]" in workspace.train(script, "--workers 2 --mode async --restarts 2").stderr) == is_upgraded
+    errors = workspace.train(script, "--workers 2 --mode async --restarts 2").stderr
+    assert ("[resumed-order]" in errors) == is_upgraded
 
 
 @pytest.mark.ci

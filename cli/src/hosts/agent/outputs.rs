@@ -83,9 +83,9 @@ impl Outputs {
         let is_related = |path: &Path, run: &PathBuf| path.starts_with(run) || run.starts_with(path);
         let is_missing = |(reason, path): &(Omission, PathBuf)| {
             let is_own = self.results.iter().chain(&self.private).any(|run| is_related(path, run));
-            !(is_own && *reason == Omission::Results)
-                && !self.results.iter().any(|run| run.starts_with(path))
-                && self.since.is_some_and(|since| selection::has_written_since(path, since))
+            let is_returned = is_own && *reason == Omission::Results
+                || self.results.iter().any(|run| run.starts_with(path));
+            !is_returned && self.since.is_some_and(|since| selection::has_written_since(path, since))
         };
         let skipped = self.selections().flat_map(|selection| selection.left_out).filter(is_missing);
         // A message cannot hold a path that is not valid UTF-8.
