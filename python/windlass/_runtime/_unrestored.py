@@ -57,7 +57,7 @@ class LoopVariables:
 
     def _summary(self, value: Any, depth: int) -> Any:
         """Returns something that changes with the value, or None if the value is not followed."""
-        kind: type = type(value)
+        kind: Any = type(value)
         if issubclass(kind, _NUMBERS):
             return (value if value == value else "NaN",)
         if id(value) in self._saved:

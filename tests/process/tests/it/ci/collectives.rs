@@ -101,6 +101,7 @@ impl Run {
         let folder = tempfile::tempdir().unwrap();
         let directory = folder.path().join("run");
         fs::create_dir(&directory).unwrap();
+        fs::write(directory.join("plan.toml"), plan.to_text()).unwrap();
         let checkpoints = directory.join("checkpoints").display().to_string();
         let (parameters, state) =
             (ByteSource::from_floats(&[1.0; PARAMETERS]), ByteSource::Memory(b"initial"));
