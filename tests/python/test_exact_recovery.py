@@ -175,12 +175,6 @@ UNLISTED = "for epoch in windlass.epochs(5): train(epoch)"
 LISTED = "for epoch in windlass.epochs(5, state=[record]): train(epoch)"
 
 
-def test_in_sync_a_script_whose_variables_are_not_saved_starts_over(workspace):
-    errors = start(workspace, killing_itself(UNLISTED), "sync").finish().stderr
-    assert "the script's loop changes `record`, which is not in state=" in errors
-    assert_undisturbed(workspace, "sync")
-
-
 @pytest.mark.parametrize("mode", ["sync", pytest.param("async", marks=pytest.mark.slow), "fedavg"])
 def test_a_script_whose_variables_are_saved_continues(workspace, mode):
     start(workspace, killing_itself(LISTED), mode).finish()
@@ -192,17 +186,17 @@ def test_a_script_whose_variables_are_saved_continues(workspace, mode):
     ("loop", "mode", "reason"),
     [
         ("for epoch in range(5): train(epoch)", "async", "does not loop over windlass.epochs()"),
+        (UNLISTED, "sync", "changes `record`"),
         pytest.param(UNLISTED, "fedavg", "changes `record`", marks=pytest.mark.slow),
+        (f"best = torch.tensor(9.0)\n{LISTED}; best = best - 1", "sync", "changes `best`"),
         (f"{LISTED}; open('log.csv', 'a').close()", "sync", "appends to log.csv"),
     ],
-    ids=["plain", "unlisted", "appends"],
+    ids=["plain", "unlisted", "unlisted-fedavg", "tensor", "appends"],
 )
 def test_a_script_that_cannot_continue_is_not_started_again(workspace, loop, mode, reason):
     errors = start(workspace, killing_itself(loop), mode).finish(5).stderr
     assert "would change the result, because the script" in errors and reason in errors
-    assert (
-        "resume with: windlass train --resume run" in errors and "start over with: windlass train" in errors
-    )
+    assert errors.index("start over with: windlass") < errors.index("best model; resume with: windlass")
     assert len(set(pids(workspace, 1))) == 1
 
 
@@ -220,3 +214,34 @@ def test_in_async_a_lost_server_stops_the_run(workspace):
     assert "would not repeat their steps since the last checkpoint" in errors
     (workspace.path / "go").touch()
     assert_stopped_with_commands(workspace, errors, "async")
+
+
+def test_a_script_that_would_continue_from_its_own_checkpoint_stops(workspace):
+    source = killing_itself(f"{LISTED}; torch.save(model.state_dict(), f'own-{{rank}}.pt')")
+    loads = "if os.path.exists(file := f'own-{rank}.pt'): model.load_state_dict(torch.load(file))\n"
+    source = source.replace("loader = windlass", loads + "loader = windlass")
+    assert "continues from its own checkpoint" in start(workspace, source, "sync").finish(5).stderr
+
+
+@pytest.mark.parametrize(
+    ("initial", "edit", "is_noticed"),
+    [
+        ("torch.tensor(1.0)", "value = value + 0", True),
+        ("{'w': torch.ones(99)}", "value['w'].mul_(0.9)", True),
+        ("np.zeros(10_000)", "value[0] = 1", True),
+        ("torch.inference_mode()(torch.ones)(2)", "value.sum()", False),
+        ("torch.nn.Parameter(torch.ones(2))", "torch.nn.init.zeros_(value)", False),
+        ("np.zeros((300, 4))[:, ::2]", "value.sum()", False),
+    ],
+)
+def test_changes_to_tensors_and_arrays_are_noticed(initial, edit, is_noticed):
+    source = f"""
+import numpy as np, torch
+from windlass._runtime._unrestored import LoopVariables
+value = {initial}
+variables = LoopVariables([], holds_parameters=False)
+{edit}
+problem = variables.problem(0)
+"""
+    exec(source, names := {})
+    assert ("`value`" in (names["problem"] or "")) == is_noticed

@@ -101,9 +101,35 @@ def test_a_site_stops_if_the_organizer_makes_it_send_updates_before_its_edit(stu
     assert "without `--sync-every`" in site.finish(5).stderr
 
 
-@pytest.mark.parametrize("edit", [CLIP, pytest.param(LOAD, marks=pytest.mark.slow)])
-def test_a_rehearsal_that_validates_averages_the_clipped_updates(workspace, edit):
-    errors = workspace.train(script(edit, validate=VALIDATE), FEDAVG).stderr
+def test_a_site_stops_if_it_clips_relative_to_the_weights_that_it_had_before_joining(study):
+    source = script(CLIP, "range").replace(
+        "loader = windlass.torch.join(model, optimizer, data)", "loader = data"
+    )
+    source = source.replace("windlass.torch.finish(model)", "").replace(", windlass.torch", ", windlass")
+    own = source.replace("zeros_(model.weight)", "constant_(model.weight, -100)")
+    python, file = study.workspace.write(source)
+    study.serve(f"{study.describe(python, '-m', 'windlass', file)} --sites 1 --rounds 3")
+    study.invite("oslo")
+    python, file = study.workspace.write(own)
+    assert (
+        "its own initial weights" in study.join("oslo", "--", python, "-m", "windlass", file).finish(5).stderr
+    )
+
+
+def test_an_edit_after_an_inner_loop_has_ended_the_round_is_an_error(workspace):
+    source = script(CLIP, "range", VALIDATE).replace(
+        "    for inputs in loader:",
+        "    for phase in range(2):\n      for inputs in loader if phase == 0 else []:",
+    )
+    assert "had already been sent" in workspace.train(source, FEDAVG, code=5).stderr
+
+
+@pytest.mark.parametrize(
+    ("edit", "loop"),
+    [(CLIP, "windlass.epochs"), (CLIP, "range"), pytest.param(LOAD, "range", marks=pytest.mark.slow)],
+)
+def test_a_rehearsal_that_validates_averages_the_clipped_updates(workspace, edit, loop):
+    errors = workspace.train(script(edit, loop, VALIDATE), FEDAVG).stderr
     assert "warning" not in errors
     assert weight_of(workspace, "run") == 3 * np.mean([0.25, 0.5])
 

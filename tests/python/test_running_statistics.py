@@ -79,12 +79,9 @@ def test_clients_get_valid_statistics(workspace, flags):
 @pytest.mark.parametrize(
     ("share", "flags"),
     [
-        ("gradients", "--mode async --push-codec int8 --pull-codec int8"),
+        ("gradients", "--mode async --servers 2 --replicas 1 --push-codec int8 --pull-codec int8"),
         ("updates", "--mode async --in-flight 2 --push-codec topk:10% --pull-codec int4"),
-        pytest.param("gradients", "--mode async --overlap --push-codec int8", marks=pytest.mark.slow),
-        pytest.param(
-            "gradients", "--mode async --servers 2 --replicas 1 --push-codec bf16", marks=pytest.mark.slow
-        ),
+        pytest.param("gradients", "--mode async --overlap --push-codec bf16", marks=pytest.mark.slow),
         pytest.param("gradients", "--mode softsync --buffer 2 --push-codec sign", marks=pytest.mark.slow),
         pytest.param("gradients", "--mode batchsync --buffer 2 --push-codec int4", marks=pytest.mark.slow),
         pytest.param("updates", "--mode ssp --staleness 3 --pull-codec topk:10%", marks=pytest.mark.slow),

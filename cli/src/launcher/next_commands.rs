@@ -36,8 +36,19 @@ pub(super) fn hint(
         }
         (false, false) => format!("start over with: {}", new_run_command(config, plan)),
     };
-    let resume = resume.map(|resume| format!("{resume}; hint: "));
-    Some(resume.unwrap_or_default() + &start_over)
+    let hints = match outcome.has_obstacle {
+        false => [resume, Some(start_over), None],
+        true => {
+            let caveat = "a resumed script may repeat steps, and overwrite files such as its best model";
+            let resume = resume.map(|hint| match plan.is_process_group() {
+                true => hint,
+                false => format!("{caveat}; {hint}"),
+            });
+            let restarts = "to restart such a script automatically, pass `--restarts 2`".to_owned();
+            [Some(start_over), resume, Some(restarts)]
+        }
+    };
+    Some(Vec::from_iter(hints.into_iter().flatten()).join("; hint: "))
 }
 
 /// The command of this process for a new run directory, with the seed of its run.

@@ -84,8 +84,6 @@ class Connection:
         self.initial_tables = ""
         # Whether the script has been restarted, and has not reached its saved position yet.
         self.is_skipping = False
-        # What the script would lack if it skipped its completed work after a restart, once there is any.
-        self.unrestored: str | None = None
         # Whether the run has reached its target.
         self.is_stopped = False
         self.has_left = False
@@ -134,8 +132,8 @@ class Connection:
                 entry["tensors"] = entry["tensors"].detached(self.launcher.directory)
 
     def start_over(self, reason: str, hint: str = _LOOP_HINT) -> NoReturn:
-        """Restarts the script, which then skips nothing. Only averaging workers then take the same steps."""
-        if self.launcher.must_resume_exactly and self.share != "average":
+        """Restarts the script, which then skips nothing, or stops the run if the restart was automatic."""
+        if self.launcher.must_resume_exactly:
             self.launcher.stop_run(reason)
         warn("starts-over", f"{reason}, so it starts again from its first step", hint=hint)
         self.launcher.restart(start_over=True)

@@ -76,7 +76,7 @@ class Launcher(Hello):
         self.client: Client | None = None
         # Whether this worker trains on data that the other members of its run must not learn about.
         self.is_private = self.is_site
-        self._has_obstacle = False
+        self.has_obstacle = False
 
     @property
     def is_gone(self) -> bool:
@@ -126,8 +126,8 @@ class Launcher(Hello):
 
     def report_obstacle(self, reason: str) -> None:
         """Has the launcher stop the run if this worker is lost, because a restart would change the result."""
-        if self.recovers_exactly and not self._has_obstacle and os.getpid() == self._process:
-            self._has_obstacle = True
+        if self.recovers_exactly and not self.has_obstacle and os.getpid() == self._process:
+            self.has_obstacle = True
             with self._writing, contextlib.suppress(OSError, WindlassError):
                 self._write({"obstacle": reason})
                 self._read()
@@ -241,6 +241,8 @@ class Launcher(Hello):
         if self.is_private:
             _random.make_unseeded_secret()
         _exit.install_hooks()
+        if is_rank:
+            self.report_obstacle("the script has a process group, so its checkpoints are its own")
         if _appended_file is not None:
             on_append(_appended_file)
         return client

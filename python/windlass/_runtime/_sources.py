@@ -5,6 +5,8 @@ import inspect
 import os
 import sys
 import sysconfig
+from collections.abc import Iterator
+from types import FrameType
 
 # The environment variable that names the file which collects the paths. Only `windlass compare` sets it.
 _FILE_VARIABLE = "WINDLASS_MODULES_FILE"
@@ -31,6 +33,15 @@ def is_user_file(path: str) -> bool:
     libraries = (sysconfig.get_path("stdlib") + os.sep, os.path.dirname(os.path.dirname(__file__)) + os.sep)
     is_installed = not {"site-packages", "dist-packages"}.isdisjoint(path.split(os.sep))
     return not (is_installed or path.startswith((*libraries, "<frozen ")))
+
+
+def user_frames() -> Iterator[FrameType]:
+    """Yields the frames of the user's own code on this thread's stack, from the innermost."""
+    frame: FrameType | None = sys._getframe()
+    while frame is not None:
+        if is_user_file(frame.f_code.co_filename):
+            yield frame
+        frame = frame.f_back
 
 
 def user_modules() -> dict[str, str]:

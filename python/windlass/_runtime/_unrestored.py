@@ -10,6 +10,7 @@ import io
 import os
 import sys
 import types
+import weakref
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -17,13 +18,15 @@ from typing import Any
 
 import numpy as np
 
-from ._sources import is_user_file
+from ._sources import is_user_file, user_frames
 
 _NUMBERS = (type(None), bool, int, float, np.number, np.bool_)
 # A subclass of the script's own could run any code.
 _CONTAINERS = (list, dict, set, deque, defaultdict, OrderedDict, Counter)
 # Larger or deeper containers are compared by their length.
 _ITEMS_MAX, _DEPTH_MAX = 32, 2
+# Of a larger NumPy array, about this many evenly spaced elements are compared.
+_ELEMENTS_MAX = 256
 # These append lines with timestamps, which no two runs have in common.
 _LOGGING_PACKAGES = ("windlass", "logging", "tensorboard", "tensorboardX")
 
@@ -31,16 +34,30 @@ _LOGGING_PACKAGES = ("windlass", "logging", "tensorboard", "tensorboardX")
 _temporaries: set[tuple[types.CodeType, str]] = set()
 
 
-class LoopVariables:
-    """The numbers, containers and open files that the script has when a training loop begins."""
+class _Identity:
+    """Compares a tensor without reading it from its device, and without keeping it alive."""
 
-    def __init__(self, saved: Sequence[Any]) -> None:
-        """`saved` are the objects that checkpoints include."""
+    def __init__(self, tensor: Any) -> None:
+        self._tensor = weakref.ref(tensor)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, _Identity) and self._tensor() is other._tensor()
+
+
+class LoopVariables:
+    """The numbers, arrays, containers and open files that the script has when a training loop begins."""
+
+    def __init__(self, saved: Sequence[Any], holds_parameters: bool) -> None:
+        """`saved` are the objects that checkpoints include.
+
+        With `holds_parameters`, the script keeps its model in arrays, so only scalars are followed.
+        """
         self._saved = {id(value) for value in saved}
+        self._holds_parameters = holds_parameters
         self._initial: list[tuple[types.FrameType, bool, dict[str, Any]]] = []
         self._names: list[tuple[types.FrameType, set[str]]] = []
         self._open_file: str | None = None
-        for frame in _user_frames():
+        for frame in user_frames():
             self._names.append((frame, set(frame.f_locals)))
             for is_global in {True, frame.f_locals is frame.f_globals}:
                 variables = frame.f_globals if is_global else frame.f_locals
@@ -62,6 +79,8 @@ class LoopVariables:
             return (value if value == value else "NaN",)
         if id(value) in self._saved:
             return None
+        if _is_array(kind):
+            return None if self._holds_parameters and value.ndim else _array_summary(value)
         if _is_record(kind):
             value = getattr(value, "__dict__", {})
         elif kind not in _CONTAINERS:
@@ -90,12 +109,22 @@ class LoopVariables:
             _temporaries.update((frame.f_code, name) for name in frame.f_locals.keys() - names)
 
 
-def _user_frames() -> Iterator[types.FrameType]:
-    frame: types.FrameType | None = sys._getframe()
-    while frame is not None:
-        if is_user_file(frame.f_code.co_filename):
-            yield frame
-        frame = frame.f_back
+@functools.cache
+def _is_array(kind: type) -> bool:
+    names = ("numpy", "ndarray"), ("torch", "Tensor"), ("jax", "Array")
+    return any(issubclass(kind, getattr(sys.modules.get(module), name, ())) for module, name in names)
+
+
+def _array_summary(value: Any) -> Any:
+    if isinstance(value, np.ndarray):
+        return np.asarray(value).flat[:: max(1, value.size // _ELEMENTS_MAX)].tobytes()
+    if not hasattr(value, "is_inference"):
+        # JAX's arrays are immutable.
+        return _Identity(value)
+    if value.requires_grad and value.is_leaf:
+        # Checkpoints include what the optimizers train.
+        return None
+    return _Identity(value), value.is_inference() or value._version  # noqa: SLF001, counts in-place edits
 
 
 @functools.cache

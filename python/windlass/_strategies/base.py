@@ -150,8 +150,10 @@ class Strategy(abc.ABC):
             return
         self.progress.steps += 1
         self._own_steps += 1
-        if self.progress.loop is None and self.connection.unrestored is None:
-            self.connection.unrestored = "the script does not loop over windlass.epochs() or windlass.steps()"
+        if self.progress.loop is None:
+            self.launcher.report_obstacle(
+                "the script does not loop over windlass.epochs() or windlass.steps()"
+            )
         self._after_step(examples, loss)
         if self.progress.steps in _agreement.STEPS and not self.connection.has_left:
             _agreement.compare(self.launcher)
@@ -181,24 +183,24 @@ class Strategy(abc.ABC):
         loop = self.progress.begin_loop(state, counts_steps)
         if self.launcher.recovers_exactly:
             with diagnostic():
-                self._loop_variables = LoopVariables(saved)
+                self._loop_variables = LoopVariables(saved, holds_parameters=self.replica.is_copy)
         return loop
 
     def end_loop(self, loop: Loop) -> None:
         """Called when the script has left such a loop."""
-        self.find_unrestored()
+        self.report_unrestored()
         loop.is_running = False
         if self._loop_variables is not None:
             self._loop_variables.close()
             self._loop_variables = None
 
-    def find_unrestored(self) -> str | None:
-        """Returns what the script would lack if a restart skipped its work so far."""
-        loop = self.progress.loop
-        if self.connection.unrestored is None and self._loop_variables is not None and loop is not None:
-            with diagnostic():
-                self.connection.unrestored = self._loop_variables.problem(loop.iteration)
-        return self.connection.unrestored
+    @diagnostic()
+    def report_unrestored(self) -> None:
+        """Tells the launcher if the script would lack a variable after a restart skipped its work so far."""
+        loop, variables = self.progress.loop, self._loop_variables
+        if loop is not None and variables is not None and not self.launcher.has_obstacle:
+            if (reason := variables.problem(loop.iteration)) is not None:
+                self.launcher.report_obstacle(reason)
 
     def begin_iteration(self, loop: Loop) -> None:
         """Called before a `windlass.epochs` or `windlass.steps` loop yields."""

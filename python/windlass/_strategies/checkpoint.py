@@ -18,17 +18,18 @@ from .peers import Peers
 # The position at the end of the last training, from which a finished run can be extended.
 FINAL_STATE_FILE = "final.state"
 _OWN_CHECKPOINT = "the script has loaded its own checkpoint, so no work is skipped"
+_OTHER_WEIGHTS = "the script continues from its own checkpoint, or starts with other weights than before"
 
 
 def load(connection: Connection, starting_digest: str, resume: bool) -> None:
     """Reads the servers' state, and agrees with the other workers on whether the script skips to it."""
     launcher = connection.launcher
     saved = _tree.loads(connection.client.fetch(None, with_state=True))
-    # An uninterrupted run is what a script gets if it starts over.
-    unrestored = saved.get("unrestored") if launcher.must_resume_exactly else None
-    own_start = launcher.starts_over or unrestored is not None, starting_digest, _devices.hardware()
+    own_start = launcher.starts_over, starting_digest, _devices.hardware()
     found = Peers(connection).gather(own_start, "joining the run")
     _, digest, hardware = found[0]
+    starts_over = any(starts_over for starts_over, *_ in found.values())
+    is_exact = launcher.must_resume_exactly and not starts_over
     has_moved = saved.get("hardware", hardware) != hardware
     # The digests are those of the script's weights at its first start, at join and before the first step.
     connection.restart_point = {"init_from": saved.get("init_from"), "digests": [digest]}
@@ -39,13 +40,23 @@ def load(connection: Connection, starting_digest: str, resume: bool) -> None:
         # Unless the script has loaded its own checkpoint, it starts over, with no steps to catch up on.
         if any(saved.get("digest") == own for _, own, _ in found.values()):
             connection.restart_point["repeats"] = (0, 0)
+        elif is_exact and "digest" in saved:
+            launcher.stop_run(_OTHER_WEIGHTS)
         return
     if not resume or shows_own_checkpoint(saved["digests"][0] != digest, has_moved):
+        if is_exact:
+            launcher.stop_run(_OTHER_WEIGHTS)
         note(_OWN_CHECKPOINT)
-    elif saved["position"] is None or any(starts_over for starts_over, *_ in found.values()):
-        if saved["position"] is None or unrestored is not None:
-            reason = unrestored or "the checkpoint does not say where in the script it was taken"
-            connection.restart_point["forsaken"] = saved["digests"], reason, saved.get("has_noise", False)
+    elif saved["position"] is None or starts_over:
+        if saved["position"] is None:
+            problem = "the checkpoint does not say where in the script it was taken"
+            if is_exact:
+                launcher.stop_run(problem)
+            warn(
+                "starts-over",
+                f"{problem}, so training starts again from its first step",
+                hint="to continue from the checkpoint, loop over windlass.epochs() or windlass.steps()",
+            )
         connection.restart_point["repeats"] = saved["reached"]
     else:
         connection.restart_point |= {"saved": saved, "digests": [digest, *saved["digests"][1:]]}
@@ -96,30 +107,15 @@ class Checkpoints:
             if self._replica.tables:
                 digest += self._peers.broadcast(self._replica.tables.digest, "comparing embedding tables")
             if saved is not None and shows_own_checkpoint(digests[1:] != [digest], self._point["has_moved"]):
+                if self._connection.launcher.must_resume_exactly:
+                    self._connection.launcher.stop_run(_OTHER_WEIGHTS)
                 note(_OWN_CHECKPOINT)
                 saved, self._connection.is_skipping = None, False
             digests[1:] = [digest]
-            if forsaken := self._point.pop("forsaken", None):
-                self._explain_starting_over(*forsaken)
         is_unchanged, self._saved = saved is self._saved, None
         if saved is not None:
             self._head_for(saved)
         return is_unchanged
-
-    def _explain_starting_over(self, saved_digests: list[str], reason: str, has_noise: bool) -> None:
-        """Only now is it known whether the script has loaded its own checkpoint after joining."""
-        launcher = self._connection.launcher
-        if saved_digests[1:] != self._point["digests"][1:] and not self._point["has_moved"]:
-            del self._point["repeats"]
-            return note(_OWN_CHECKPOINT)
-        if launcher.must_resume_exactly and has_noise:
-            launcher.stop_run(f"{reason}, and starting over would spend its privacy budget again")
-        warn(
-            "starts-over",
-            f"{reason}, so training starts again from its first step",
-            hint="to continue from the checkpoint, loop over windlass.epochs() or windlass.steps(), and keep "
-            "the variables that the loop changes in state=",
-        )
 
     def _head_for(self, saved: dict[str, Any]) -> None:
         launcher, tensors = self._connection.launcher, saved["tensors"]
@@ -156,6 +152,7 @@ class Checkpoints:
     def save(self, place: Place | None) -> None:
         """Has the leader publish all workers' state. `place` is None if the script could not resume here."""
         self._strategy.check_finite()
+        self._strategy.report_unrestored()
         # The servers, which may be on this node, are about to need their most memory.
         _heap.trim()
         progress = self._strategy.dump_progress()
@@ -173,7 +170,6 @@ class Checkpoints:
             "random": _random.capture(),
             "replica": self._replica.own_state(),
             "residuals": self._connection.client.residuals(),
-            "unrestored": self._strategy.find_unrestored(),
         }
         workers = self._peers.gather(own, "sending its state for a checkpoint", receiver=0)
         if self._peers.is_leader:
@@ -194,8 +190,6 @@ class Checkpoints:
             "progress": progress,
             "history": connection.history,
             "workers": workers,
-            "unrestored": next(filter(None, (worker["unrestored"] for worker in workers)), None),
-            "has_noise": _random.has_secrets(),
             "fits": fits,
             "shared": None,
         }

@@ -402,7 +402,7 @@ class Pushing(Strategy):
         self._local.save_position(self.step, position)
         if self._would_repeat_steps():
             self.launcher.report_obstacle("the script would repeat the steps of its current epoch")
-        self._report_unrestored()
+        self.report_unrestored()
 
     def _next_position(self) -> Position | None:
         return self.progress.next_position()
@@ -410,10 +410,6 @@ class Pushing(Strategy):
     def _would_repeat_steps(self) -> bool:
         """Without a loader, a script can resume only where an iteration of `windlass.epochs` begins."""
         return self.progress.is_in_bare_epoch
-
-    def _report_unrestored(self) -> None:
-        if (reason := self.find_unrestored()) is not None:
-            self.launcher.report_obstacle(reason)
 
     def _push(
         self,
@@ -497,7 +493,7 @@ class Pushing(Strategy):
         if self.progress.target is not None or self.is_over or self._pushed_position.steps != now.steps:
             return
         if now.steps:
-            self._report_unrestored()
+            self.report_unrestored()
         if self.client.is_ending():
             # A snapshot that is newer than the final checkpoint could make the resumed script skip steps.
             return

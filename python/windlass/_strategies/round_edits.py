@@ -1,12 +1,18 @@
-"""Rejects a script whose edit of its parameters came too late for the update of a federated round."""
+"""Rejects a script whose edit of its parameters cannot be the part of a federated round that it means."""
 
 from collections.abc import Collection
+
+import numpy as np
+from numpy.typing import NDArray
 
 from .._errors import diagnostic, refused, warn
 from .._runtime import _agreement
 from .._runtime._launcher import Launcher
 from .._state import _tree
+from .._state._layout import flatten
 from .._state._replica import Kind, Replica
+
+_SAMPLE_ELEMENTS = 4096
 
 
 class RoundEdits:
@@ -19,6 +25,49 @@ class RoundEdits:
         self._received: tuple[dict[str, str], str] | None = None
         # The tensors that the script has loaded since the last check, and its place in the training then.
         self._loaded: tuple[list[str], str] | None = None
+        # In a site's first round, a sample of its own initial weights, of the run's, and of the trained ones.
+        self._samples: list[NDArray[np.float64]] = []
+
+    @diagnostic()
+    def before_first_pull(self) -> None:
+        """Called at a site before the run's weights replace those of the script."""
+        if not self._replica.is_copy and self._replica.names_of(Kind.PARAMETER):
+            self._samples = [self._sample()]
+
+    @diagnostic()
+    def after_first_pull(self) -> None:
+        """Called when they have been replaced."""
+        if self._samples:
+            self._samples.append(self._sample())
+
+    @diagnostic()
+    def after_batches(self) -> None:
+        """Called when the script has trained on an epoch's batches."""
+        if self._samples:
+            self._samples[2:] = [self._sample()]
+
+    @diagnostic()
+    def before_update(self) -> None:
+        """Rejects a first update that the script has limited relative to a copy from before it joined."""
+        samples, self._samples = self._samples, []
+        if len(samples) < 3:
+            return
+        own, pulled, trained = samples
+
+        def is_near_own(weights: NDArray[np.float64]) -> bool:
+            return bool(2 * np.linalg.norm(weights - own) < np.linalg.norm(weights - pulled))
+
+        if is_near_own(self._sample()) and not is_near_own(trained):
+            raise refused(
+                "after its batches, the script moved its parameters back to its own initial weights, which "
+                "the study's model had replaced",
+                hint="loop over windlass.epochs(), so that the script has that model when an epoch begins",
+            )
+
+    def _sample(self) -> NDArray[np.float64]:
+        outline = self._replica.outline()
+        name = max(self._replica.names_of(Kind.PARAMETER), key=lambda name: outline[name].size)
+        return flatten(self._replica.read([name])[name])[:_SAMPLE_ELEMENTS].astype(np.float64)
 
     def on_update_sent(self, place: str) -> None:
         """Called when any further edit would miss the update of the latest steps."""

@@ -7,7 +7,9 @@ from collections.abc import Collection
 import numpy as np
 
 from .._errors import if_script_joins, note, refused, warn
+from .._runtime import _island
 from .._runtime._connection import Connection
+from .._runtime._epoch_body import EpochBody
 from .._runtime._federation import run_validation
 from .._state import _model_file
 from .._state._layout import Flat
@@ -55,6 +57,8 @@ class Updates(Pushing):
         checks_first = replica.is_copy and not self._takes_local_steps
         self._spikes = None if is_plain_average or launcher.size == 1 else SpikeCheck(checks_first)
         self._edits = RoundEdits(launcher, replica)
+        # The current epoch of a plain loop, if its round includes the code after the batches.
+        self._body: EpochBody | None = None
         # The steps as of the latest push and of the latest end of an epoch's batches.
         self._pushed_steps = self._steps_at_last_batches = 0
         # Whether the script has loaded weights between its batches and the end of this round, or of any.
@@ -86,7 +90,10 @@ class Updates(Pushing):
         return f"{self.progress.training}:{moment}"
 
     def start(self) -> None:
+        if self._has_epoch_rounds and self.launcher.is_site:
+            self._edits.before_first_pull()
         super().start()
+        self._edits.after_first_pull()
         if self.replica.local and not self.client.validates_only():
             repeats_round = self.launcher.mode == "fedavg" and not self._has_no_more_steps
             self._inherited = self._local_tensors.read(self.step if repeats_round else None)
@@ -225,12 +232,16 @@ class Updates(Pushing):
             self._note_epoch_end()
         else:
             self.end_epoch()
+        # The processes of an island end a round together, in a call that they all make.
+        if self._ends_rounds_late and loop is None and _island.current is None:
+            self._body = EpochBody()
 
     def end_batches(self) -> None:
         earlier, self._steps_at_last_batches = self._steps_at_last_batches, self.progress.steps
         if self._ends_rounds_late:
             self._note_epoch_end()
-            if self.progress.loop is None:
+            self._edits.after_batches()
+            if self.progress.loop is None and not (self._body and self._body.await_end(self._end_body)):
                 note(
                     "the next global model arrives with the first batch of the next epoch; to have it when "
                     "the epoch begins, loop over windlass.epochs()"
@@ -240,7 +251,21 @@ class Updates(Pushing):
         elif self._pushed_steps > earlier and (self.launcher.is_private or not self._local_steps):
             self._edits.on_update_sent(self._place)
 
+    def _end_body(self) -> None:
+        if self._local_steps and not (self.is_over or self.is_finished):
+            self.replica.wait_for_steps()
+            self.end_epoch()
+            # The loop that has continued may be an inner one, such as one over phases.
+            if not self._local_steps:
+                self._edits.on_update_sent(self._place)
+
+    def _close_body(self) -> None:
+        body, self._body = self._body, None
+        if body is not None:
+            body.close()
+
     def end_epoch(self) -> None:
+        self._close_body()
         # Outside a step, the script would not see the pulled parameters, and would continue from its own.
         if not self.replica.is_copy:
             self.count_epoch()
@@ -259,6 +284,7 @@ class Updates(Pushing):
             # These weights are the result of this worker's round, and do not replace those of the run.
             self.has_loaded_weights, self._has_loaded_in_round, self._loads_in_rounds = False, False, True
         if len(self._epoch_ends) >= self.launcher.local_epochs:
+            self._edits.before_update()
             self._assign_loaded_weights()
             self._synchronize()
             if not self._ends_rounds_late:
@@ -401,6 +427,7 @@ class Updates(Pushing):
     def finish(self) -> None:
         # Weights that a script loads only once, after its last batches, are its result.
         is_result = self.has_loaded_weights and not (self._loads_in_rounds or self.launcher.is_private)
+        self._close_body()
         if not self._follows_batches:
             self._edits.on_finish()
             self._notice_replaced_weights()

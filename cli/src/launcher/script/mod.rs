@@ -231,6 +231,11 @@ impl Script {
         self.hello.recovers_exactly
     }
 
+    /// Whether a process has reported that it cannot continue exactly from a checkpoint.
+    pub(super) fn has_obstacle(&self) -> bool {
+        self.requests.has_obstacle()
+    }
+
     /// The next process of one worker. The output of worker 0 is shown in the terminal.
     ///
     /// # Errors

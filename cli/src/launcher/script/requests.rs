@@ -156,6 +156,11 @@ impl Requests {
         self.processes.lock().get(&role)?.obstacle.clone()
     }
 
+    /// Whether that is so in any role.
+    pub(super) fn has_obstacle(&self) -> bool {
+        self.processes.lock().values().any(|history| history.obstacle.is_some())
+    }
+
     /// Whether the latest process in this role has asked to be restarted.
     pub(super) fn wants_restart(&self, role: Role) -> bool {
         self.processes.lock().get(&role).is_some_and(|history| history.wants_restart)

@@ -40,6 +40,8 @@ pub(in crate::launcher) struct RunOutcome {
     /// Whether the run was stopped at its target, with its latest checkpoint as the final model.
     pub(crate) stopped_at_checkpoint: bool,
     pub(crate) can_resume: bool,
+    /// Whether the script would not end as an undisturbed one if it were resumed.
+    pub(crate) has_obstacle: bool,
 }
 
 impl Supervisor {
@@ -101,6 +103,7 @@ impl Supervisor {
         let can_resume = has_trained && !self.is_over && !would_fail_again && self.monitor.can_recover();
         let RunMonitor { evaluations, last, best, .. } = self.monitor;
         RunOutcome {
+            has_obstacle: self.processes.script.as_ref().is_some_and(|script| script.has_obstacle()),
             restarts: self.processes.restarts,
             evaluations,
             last,

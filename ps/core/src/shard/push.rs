@@ -180,7 +180,7 @@ impl<B: PushedGradient> Shard<B> {
     /// Whether pushes are decoded during the update, and should therefore be passed to the shard still
     /// encoded.
     pub fn decodes_during_update(&self) -> bool {
-        self.apply_rule.decodes_during_update(self.shape.codecs.push) && !self.shape.has_statistics()
+        self.shape.is_decoded_during_update(self.apply_rule)
     }
 
     /// Whether a worker continues as soon as it has the `Held` receipts for a push. In sync mode, it waits

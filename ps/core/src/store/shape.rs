@@ -10,6 +10,8 @@ use windlass_common::placement::Placement;
 use windlass_common::plan::{BATCH_MAX, Codecs, WORK_MAX};
 use windlass_common::wire::{Codec, PayloadSlice, Pull, Push, Reject, check_metrics};
 
+use crate::rules::ApplyRule;
+
 /// The slice lengths and codecs of a shard, which are enough to validate a request.
 #[derive(Clone, Debug)]
 pub struct ShardShape {
@@ -35,6 +37,11 @@ impl ShardShape {
     /// Whether the shard has running statistics, which are sent as float32 with any codec.
     pub fn has_statistics(&self) -> bool {
         self.parts.iter().any(|part| part.is_exact)
+    }
+
+    /// Whether pushes stay encoded until `rule` applies them. That requires one codec for all slices.
+    pub fn is_decoded_during_update(&self, rule: ApplyRule) -> bool {
+        rule.decodes_during_update(self.codecs.push) && !self.has_statistics()
     }
 
     /// Checks that a push lists every slice of this shard exactly once, in any order and with the correct
