@@ -151,7 +151,8 @@ def deliver(strategy: Strategy, open_epoch: Callable[[Cursor], Epoch]) -> Genera
             is_restored = cursor.is_resumed and strategy.progress.target is None
             with _random.preserved() if is_restored else contextlib.nullcontext():
                 epoch = open_epoch(cursor)
-            yield from _deliver_epoch(strategy, cursor, epoch)
+            with strategy.following_batches():
+                yield from _deliver_epoch(strategy, cursor, epoch)
     finally:
         strategy.uneven_examples = None
         strategy.progress.close_epoch(cursor)

@@ -173,6 +173,17 @@ def after_step():
 
 UNLISTED = "for epoch in windlass.epochs(5): train(epoch)"
 LISTED = "for epoch in windlass.epochs(5, state=[record]): train(epoch)"
+SUMMING = """
+for epoch in windlass.epochs(5):
+    total = 0
+    for inputs in loader:
+        (-model(inputs).mean()).backward()
+        optimizer.step()
+        total += 1
+        after_step()
+"""
+# Outside sync, `state=` is saved less often than the worker pushes.
+COUNTING = SUMMING.replace("(5)", "(5, state=[record])").replace("total += 1", "record['best'] += 1")
 
 
 @pytest.mark.parametrize("mode", ["sync", pytest.param("async", marks=pytest.mark.slow), "fedavg"])
@@ -190,8 +201,10 @@ def test_a_script_whose_variables_are_saved_continues(workspace, mode):
         pytest.param(UNLISTED, "fedavg", "changes `record`", marks=pytest.mark.slow),
         (f"best = torch.tensor(9.0)\n{LISTED}; best = best - 1", "sync", "changes `best`"),
         (f"{LISTED}; open('log.csv', 'a').close()", "sync", "appends to log.csv"),
+        (SUMMING, "sync", "without its latest `total`"),
+        (COUNTING, "async", "without its latest `record`"),
     ],
-    ids=["plain", "unlisted", "unlisted-fedavg", "tensor", "appends"],
+    ids=["plain", "unlisted", "unlisted-fedavg", "tensor", "appends", "sum", "stale-state"],
 )
 def test_a_script_that_cannot_continue_is_not_started_again(workspace, loop, mode, reason):
     errors = start(workspace, killing_itself(loop), mode).finish(5).stderr
@@ -232,16 +245,19 @@ def test_a_script_that_would_continue_from_its_own_checkpoint_stops(workspace):
         ("torch.inference_mode()(torch.ones)(2)", "value.sum()", False),
         ("torch.nn.Parameter(torch.ones(2))", "torch.nn.init.zeros_(value)", False),
         ("np.zeros((300, 4))[:, ::2]", "value.sum()", False),
+        ("np.random.default_rng(0)", "value.random()", True),
+        ("torch.Generator().manual_seed(0)", "torch.rand(1, generator=value)", True),
+        ("np.random.default_rng()", "value.random()", False),
     ],
 )
-def test_changes_to_tensors_and_arrays_are_noticed(initial, edit, is_noticed):
+def test_changes_to_tensors_arrays_and_seeded_generators_are_noticed(initial, edit, is_noticed):
     source = f"""
 import numpy as np, torch
 from windlass._runtime._unrestored import LoopVariables
 value = {initial}
-variables = LoopVariables([], holds_parameters=False)
+variables = LoopVariables("training", [], holds_parameters=False)
 {edit}
-problem = variables.problem(0)
+changed = variables.changed(0)
 """
     exec(source, names := {})
-    assert ("`value`" in (names["problem"] or "")) == is_noticed
+    assert (names["changed"] == "value") == is_noticed

@@ -116,11 +116,34 @@ def test_a_site_stops_if_it_clips_relative_to_the_weights_that_it_had_before_joi
     )
 
 
+def with_inner_loop(source, items, batches="loader"):
+    return source.replace("for inputs in loader:", f"for phase in {items}:\n      for inputs in {batches}:")
+
+
+@pytest.mark.parametrize(
+    ("items", "batches", "flags"),
+    [("range(2)", "loader", "--local-epochs 2"), ("'train', 'val'", "loader if phase == 'train' else []", "")],
+    ids=["local-epochs", "phases"],
+)
+def test_a_site_sends_what_it_has_clipped_after_an_inner_loop(study, items, batches, flags):
+    server, site = start_site(study, with_inner_loop(script(CLIP, "range"), items, batches), flags)
+    site.finish()
+    server.finish()
+    assert weight_of(study.workspace, "study") == 3 * 0.25
+
+
+def test_a_restarted_site_continues_although_its_initial_weights_are_not_seeded(study):
+    crash = "if epoch == 2 and not os.path.exists('killed'): open('killed', 'w'); os.kill(os.getpid(), 9)"
+    source = "import os" + script(f"{crash}\n    print(epoch, file=open('epochs', 'a'), flush=True)")
+    source = source.replace("torch.manual_seed(0)", "").replace("torch.nn.init.zeros_(model.weight)", "")
+    server, site = start_site(study, source)
+    site.finish()
+    server.finish()
+    assert (study.workspace.path / "epochs").read_text().split() == ["0", "1", "2"]
+
+
 def test_an_edit_after_an_inner_loop_has_ended_the_round_is_an_error(workspace):
-    source = script(CLIP, "range", VALIDATE).replace(
-        "    for inputs in loader:",
-        "    for phase in range(2):\n      for inputs in loader if phase == 0 else []:",
-    )
+    source = with_inner_loop(script(CLIP, "range", VALIDATE), "range(2)", "loader if phase == 0 else []")
     assert "had already been sent" in workspace.train(source, FEDAVG, code=5).stderr
 
 

@@ -168,7 +168,7 @@ def test_with_fixed_membership_async_waits_for_a_killed_worker(workspace):
             os.kill(os.getpid(), 9)
     run.finish()
     """
-    workspace.train(script, "--workers 2 --servers 1 --mode async")
+    workspace.train(script, "--workers 2 --servers 1 --mode async --restarts 1")
     changes = [event for event in workspace.events("membership") if event["worker"] == 1]
     (lost,) = (event["at_us"] for event in changes if event["what"].startswith("dead"))
     (back,) = (event["at_us"] for event in changes if event["what"] == "joined as incarnation 2")

@@ -120,8 +120,10 @@ def test_sites_refuse_a_server_that_returns_without_secure_aggregation(study):
     plan = study.path / "plan.toml"
     plan.write_text(plan.read_text().replace("secure = true", ""))
     shutil.rmtree(study.path / "checkpoints")
-    for name in ("events.jsonl", "decisions.jsonl"):
-        (study.path / name).unlink()
+    (study.path / "events.jsonl").unlink()
+    # The run keeps its ID, but forgets that it had initial weights.
+    decisions = study.path / "decisions.jsonl"
+    decisions.write_text(decisions.read_text().replace('"given":true', '"given":false'))
     study.serve(is_new=False)
     if sys.platform == "linux":
         # This script joins as a new process, while the others rejoin.

@@ -36,10 +36,6 @@ NORMALIZE_HINT = (
     "to match that, give all workers equal batches with drop_last=True, sum the loss, and divide it by "
     "windlass.mean() of the total weight"
 )
-LATE_EDIT_HINT = (
-    "to make the change a part of each worker's update, as at a site, pass validate= to join(), or use "
-    "windlass.train_clients()"
-)
 
 Kind = Literal[
     "batches",
@@ -57,6 +53,14 @@ Kind = Literal[
     "whole loaders",
 ]
 _records: dict[str, dict[str, Any]] = {}
+
+
+def late_edit_hint() -> str:
+    """Returns the remedy for an edit of the parameters that has missed its round."""
+    return "to make the change a part of each worker's update, " + if_script_joins(
+        "as at a site, pass validate= to join(), or use windlass.train_clients()",
+        otherwise="run the script at the sites of a study, which `windlass serve` can hold on one machine",
+    )
 
 
 class Difference(NamedTuple):
@@ -252,7 +256,7 @@ def _differences(link: Launcher, own: dict[str, Any], first: dict[str, Any]) -> 
             f"worker 0 and {worker} changed their parameters in different ways after their batches, when "
             "the updates of that round had already been sent"
         )
-        yield Difference(_ERROR, problem, LATE_EDIT_HINT)
+        yield Difference(_ERROR, problem, late_edit_hint())
     if any(ours != theirs for ours, theirs in pairs("client weights")):
         yield Difference(
             "different-weights",

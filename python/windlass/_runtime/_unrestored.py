@@ -14,15 +14,17 @@ import weakref
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 
+from .._state import _own_generators
 from ._sources import is_user_file, user_frames
 
 _NUMBERS = (type(None), bool, int, float, np.number, np.bool_)
 # A subclass of the script's own could run any code.
 _CONTAINERS = (list, dict, set, deque, defaultdict, OrderedDict, Counter)
+_GENERATORS = ("Random", "RandomState", "Generator")
 # Larger or deeper containers are compared by their length.
 _ITEMS_MAX, _DEPTH_MAX = 32, 2
 # Of a larger NumPy array, about this many evenly spaced elements are compared.
@@ -30,8 +32,8 @@ _ELEMENTS_MAX = 256
 # These append lines with timestamps, which no two runs have in common.
 _LOGGING_PACKAGES = ("windlass", "logging", "tensorboard", "tensorboardX")
 
-# The variables that an earlier loop has created, such as its loss. A later loop assigns them again.
-_temporaries: set[tuple[types.CodeType, str]] = set()
+# The variables that earlier loops of each kind have created, such as a loss. A later loop assigns them again.
+_temporaries: dict[str, set[tuple[types.CodeType, str]]] = {"training": set(), "batches": set()}
 
 
 class _Identity:
@@ -45,10 +47,12 @@ class _Identity:
 
 
 class LoopVariables:
-    """The numbers, arrays, containers and open files that the script has when a training loop begins."""
+    """The numbers, arrays, containers, generators and open files that the script has when a loop begins."""
 
-    def __init__(self, saved: Sequence[Any], holds_parameters: bool) -> None:
-        """`saved` are the objects that checkpoints include.
+    def __init__(
+        self, kind: Literal["training", "batches"], saved: Sequence[Any], holds_parameters: bool
+    ) -> None:
+        """`saved` are the objects that a restart restores.
 
         With `holds_parameters`, the script keeps its model in arrays, so only scalars are followed.
         """
@@ -56,7 +60,8 @@ class LoopVariables:
         self._holds_parameters = holds_parameters
         self._initial: list[tuple[types.FrameType, bool, dict[str, Any]]] = []
         self._names: list[tuple[types.FrameType, set[str]]] = []
-        self._open_file: str | None = None
+        self._temporaries = _temporaries[kind]
+        self.open_file: str | None = None
         for frame in user_frames():
             self._names.append((frame, set(frame.f_locals)))
             for is_global in {True, frame.f_locals is frame.f_globals}:
@@ -67,8 +72,8 @@ class LoopVariables:
     def _summaries(self, code: types.CodeType, variables: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
         for name, value in list(variables.items()):
             if _is_written_file(value):
-                self._open_file = name
-            elif not name.startswith("__") and (code, name) not in _temporaries:
+                self.open_file = name
+            elif not name.startswith("__") and (code, name) not in self._temporaries:
                 if (summary := self._summary(value, _DEPTH_MAX)) is not None:
                     yield name, summary
 
@@ -81,6 +86,9 @@ class LoopVariables:
             return None
         if _is_array(kind):
             return None if self._holds_parameters and value.ndim else _array_summary(value)
+        if kind.__name__ in _GENERATORS and _own_generators.generators_in([value]):
+            is_repeatable = not _own_generators.is_unseeded_numpy(value)
+            return _own_generators.digest(_own_generators.state_of(value)) if is_repeatable else None
         if _is_record(kind):
             value = getattr(value, "__dict__", {})
         elif kind not in _CONTAINERS:
@@ -91,22 +99,20 @@ class LoopVariables:
             self._summary(item, depth - 1) for item in (value.values() if isinstance(value, dict) else value)
         ]
 
-    def problem(self, iteration: int) -> str | None:
-        """Describes a variable that has changed, other than the loop's own, which counts the iterations."""
-        if self._open_file is not None:
-            return f"the script writes to `{self._open_file}`, which it opens before its loop"
+    def changed(self, iteration: int) -> str | None:
+        """Names a variable that has changed, other than the loop's own, which counts the iterations."""
         for frame, is_global, summaries in self._initial:
             variables = frame.f_globals if is_global else frame.f_locals
             for name, initial in summaries.items():
                 if name in variables and (now := self._summary(variables[name], _DEPTH_MAX)) != initial:
                     if not (name in ("epoch", "_") and now in [(iteration - 1,), (iteration,)]):
-                        return f"the script's loop changes `{name}`, which is not in state="
+                        return name
         return None
 
     def close(self) -> None:
         """Called when the loop has ended."""
         for frame, names in self._names:
-            _temporaries.update((frame.f_code, name) for name in frame.f_locals.keys() - names)
+            self._temporaries.update((frame.f_code, name) for name in frame.f_locals.keys() - names)
 
 
 @functools.cache

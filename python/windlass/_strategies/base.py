@@ -1,7 +1,8 @@
 """Defines what the framework adapters ask of every strategy."""
 
 import abc
-from collections.abc import Callable, Collection, Sequence
+import contextlib
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any
 
 import numpy as np
@@ -72,6 +73,9 @@ class Strategy(abc.ABC):
         self._published: dict[str, str] = {}
         self._milestones: Milestones | None = None
         self._loop_variables: LoopVariables | None = None
+        # The variables that a restart between two steps would lack, and the objects that it would restore.
+        self._step_variables: LoopVariables | None = None
+        self._saved_in_steps: Sequence[Any] = []
 
     @classmethod  # noqa: B027, optional
     def load_restart_point(cls, connection: Connection, starting_digest: str, resume: bool) -> None:
@@ -183,8 +187,27 @@ class Strategy(abc.ABC):
         loop = self.progress.begin_loop(state, counts_steps)
         if self.launcher.recovers_exactly:
             with diagnostic():
-                self._loop_variables = LoopVariables(saved, holds_parameters=self.replica.is_copy)
+                self._loop_variables = LoopVariables("training", saved, self.replica.is_copy)
+                self._saved_in_steps = saved if self.averages else []
+                if counts_steps and not self.averages:
+                    self._step_variables = LoopVariables("training", [], self.replica.is_copy)
         return loop
+
+    @contextlib.contextmanager
+    def following_batches(self) -> Iterator[None]:
+        """Within the block, follows the variables that carry over from batch to batch, such as a sum."""
+        loop = self.progress.loop
+        if self._loop_variables is None or self._step_variables or loop is None or loop.counts_steps:
+            yield
+            return
+        with diagnostic():
+            self._step_variables = LoopVariables("batches", self._saved_in_steps, self.replica.is_copy)
+        try:
+            yield
+        finally:
+            variables, self._step_variables = self._step_variables, None
+            if variables is not None:
+                variables.close()
 
     def end_loop(self, loop: Loop) -> None:
         """Called when the script has left such a loop."""
@@ -192,15 +215,23 @@ class Strategy(abc.ABC):
         loop.is_running = False
         if self._loop_variables is not None:
             self._loop_variables.close()
-            self._loop_variables = None
+            self._loop_variables = self._step_variables = None
 
     @diagnostic()
     def report_unrestored(self) -> None:
         """Tells the launcher if the script would lack a variable after a restart skipped its work so far."""
-        loop, variables = self.progress.loop, self._loop_variables
-        if loop is not None and variables is not None and not self.launcher.has_obstacle:
-            if (reason := variables.problem(loop.iteration)) is not None:
-                self.launcher.report_obstacle(reason)
+        loop, variables, report = self.progress.loop, self._loop_variables, self.launcher.report_obstacle
+        if loop is None or variables is None or self.launcher.has_obstacle:
+            return
+        # A round of whole epochs is repeated from its beginning.
+        repeats_epoch = self.launcher.is_federated and not self.launcher.takes_local_steps
+        step_variables = None if repeats_epoch else self._step_variables
+        if variables.open_file:
+            report(f"the script writes to `{variables.open_file}`, which it opens before its loop")
+        elif name := variables.changed(loop.iteration):
+            report(f"the script's loop changes `{name}`, which is not in state=")
+        elif step_variables is not None and (name := step_variables.changed(loop.iteration)):
+            report(f"the script would continue in the middle of an epoch without its latest `{name}`")
 
     def begin_iteration(self, loop: Loop) -> None:
         """Called before a `windlass.epochs` or `windlass.steps` loop yields."""

@@ -71,7 +71,9 @@ class Pushing(Strategy):
         own = files.load_snapshot(may_borrow=False)
         digest, hardware = own.get("digest", starting_digest), _devices.hardware()
         has_moved = own.get("hardware", hardware) != hardware
-        has_own_checkpoint = not resume or shows_own_checkpoint(digest != starting_digest, has_moved)
+        # A site's generators are not seeded, so its initial weights may differ on every start.
+        has_other_weights = digest != starting_digest and not connection.launcher.is_site
+        has_own_checkpoint = not resume or shows_own_checkpoint(has_other_weights, has_moved)
         if own and has_own_checkpoint:
             if connection.launcher.must_resume_exactly:
                 connection.launcher.stop_run("the script would repeat the steps since its own checkpoint")

@@ -121,7 +121,7 @@ class RoundEdits:
                 "update-already-sent",
                 "the script changed its parameters after a round had ended, so that round's update was "
                 "already sent without the change",
-                hint=_agreement.LATE_EDIT_HINT,
+                hint=_agreement.late_edit_hint(),
             )
 
     @diagnostic()

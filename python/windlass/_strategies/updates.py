@@ -255,7 +255,7 @@ class Updates(Pushing):
         if self._local_steps and not (self.is_over or self.is_finished):
             self.replica.wait_for_steps()
             self.end_epoch()
-            # The loop that has continued may be an inner one, such as one over phases.
+            # The loop that has continued may be an inner one, which an edit still follows.
             if not self._local_steps:
                 self._edits.on_update_sent(self._place)
 
