@@ -122,7 +122,10 @@ def with_inner_loop(source, items, batches="loader"):
 
 @pytest.mark.parametrize(
     ("items", "batches", "flags"),
-    [("range(2)", "loader", "--local-epochs 2"), ("'train', 'val'", "loader if phase == 'train' else []", "")],
+    [
+        ("range(2)", "loader", "--local-epochs 2"),
+        ("'train', 'val'", "loader if phase == 'train' else []", ""),
+    ],
     ids=["local-epochs", "phases"],
 )
 def test_a_site_sends_what_it_has_clipped_after_an_inner_loop(study, items, batches, flags):
