@@ -112,7 +112,7 @@ class LoopVariables:
     def close(self) -> None:
         """Called when the loop has ended."""
         for frame, names in self._names:
-            self._temporaries.update((frame.f_code, name) for name in frame.f_locals.keys() - names)
+            self._temporaries.update((frame.f_code, name) for name in set(frame.f_locals) - names)
 
 
 @functools.cache
