@@ -170,6 +170,7 @@ def begin(
     with replica.caching_reads():
         strategy = session.latest = _next_strategy(link, replica, declaration, resume)
         strategy.epoch_examples, strategy.validate = own_examples, validate
+        _agreement.compare(link)
         strategy.begin()
     _agreement.compare(link)
     return strategy
@@ -262,7 +263,6 @@ def _connect(link: Launcher, replica: Replica, declaration: _Declaration) -> tup
     connection = Connection(link, client, variables, share, optimizer)
     connection.initial_tables = initial_tables
     connection.watch_run()
-    _agreement.compare(link)
     return connection, starting_digest
 
 
