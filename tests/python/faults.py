@@ -103,11 +103,11 @@ class Trial:
         """Runs the script without a fault."""
         return self._start(f"train --run-dir {self.name} {flags}").finish()
 
-    def kill_worker(self, flags, *, step, rank=1, checkpoints=1):
+    def kill_worker(self, flags, *, step, rank=1, checkpoints=1, code=0):
         """Runs the script, and kills one worker."""
         launcher = self._start_until_paused(flags, step, rank, checkpoints)
         self._kill_paused_worker()
-        return launcher.finish()
+        return launcher.finish(code)
 
     def kill_server(self, flags, *, step, rank=1, checkpoints=1, server=1, recovery="rolled back"):
         """Runs the script on two servers, and kills one of them."""

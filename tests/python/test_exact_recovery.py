@@ -213,6 +213,27 @@ def test_a_script_that_cannot_continue_is_not_started_again(workspace, loop, mod
     assert len(set(pids(workspace, 1))) == 1
 
 
+PROGRESS = """
+def progress(batches):
+    yield from batches
+for epoch in windlass.epochs(5):
+    for _ in BATCHES:
+        optimizer.zero_grad()
+        (-model(data).mean()).backward()
+        optimizer.step()
+        after_step()
+"""
+
+
+@pytest.mark.parametrize(
+    ("batches", "code"), [("enumerate(progress(loader))", 5), ("progress(enumerate(loader))", 0)]
+)
+def test_a_count_of_batches_that_cannot_be_continued_stops_the_run(workspace, batches, code):
+    source = killing_itself(PROGRESS.replace("BATCHES", batches))
+    errors = start(workspace, source, "async").finish(code).stderr
+    assert ("the count starts at 0" in errors) == bool(code)
+
+
 def test_an_explicit_number_of_restarts_continues_anyway(workspace):
     start(workspace, killing_itself("for epoch in range(5): train(epoch)"), "async", "--restarts 1").finish()
     assert len(set(pids(workspace, 1))) == 2

@@ -192,15 +192,16 @@ def test_a_loop_with_its_state_resumes_bitwise(workspace, undisturbed, fault):
 @slow
 def test_a_loop_without_its_parameters_starts_over(workspace, undisturbed):
     trial = restart_trial(workspace, "forgets")
-    done = trial.kill_worker(FLAGS, step=18)
+    done = trial.kill_worker(f"{FLAGS} --restarts 2", step=18)
     assert "starts again from its first step" in done.stderr
     assert trial.restart_step() == 0
     assert_identical(trial.result(), undisturbed)
 
 
 @slow
-def test_another_order_after_the_restart_causes_a_warning(workspace):
-    done = restart_trial(workspace, "reshuffles").kill_worker(FLAGS, step=18)
+@pytest.mark.parametrize(("flags", "code"), [("", 5), ("--restarts 2", 0)])
+def test_another_order_after_the_restart_is_reported(workspace, flags, code):
+    done = restart_trial(workspace, "reshuffles").kill_worker(f"{FLAGS} {flags}", step=18, code=code)
     assert "the interrupted epoch has other batches" in done.stderr
 
 

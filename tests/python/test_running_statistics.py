@@ -32,8 +32,8 @@ batch = 3 + torch.tensor([[-1.0], [0], [1]]) * scales
 windlass.torch.join(model, optimizer, share=SHARE)
 for step in range(40):
     optimizer.zero_grad()
-    (model(batch).mean() * (1 + windlass.rank())).backward()
     model.zeroed.zero_()
+    (model(batch).mean() * (1 + windlass.rank())).backward()
     optimizer.step()
     assert (model[0].running_var >= 0.99 * torch.clamp(scales**2, max=1)).all(), model[0].running_var
     assert torch.equal(model.constant, torch.arange(70) / 7)
@@ -95,6 +95,43 @@ def test_pytorch_gets_valid_statistics(workspace, share, flags):
     np.testing.assert_allclose(model["0.running_mean"], 3, rtol=1e-3)
     np.testing.assert_allclose(model["0.running_var"], np.logspace(-3, 1, 70) ** 2, rtol=0.01, atol=1e-4)
     np.testing.assert_allclose(model["zeroed"], 0, atol=1e-3)
+
+
+@pytest.mark.ci
+@requires("torch")
+def test_overlap_rejects_a_buffer_that_changes_after_it_was_sent(workspace):
+    source = TORCH.replace("SHARE", "'gradients'").replace(".backward()", ".backward(); model.zeroed += 1")
+    errors = workspace.train(source, "--workers 1 --mode async --overlap", code=5).stderr
+    assert "zeroed changed between backward() and optimizer.step()" in errors
+
+
+# Each step adds 1 to the bias. Worker 0 takes its first step while worker 1 is between two of its own.
+LATE_START = """
+import os, time, torch, windlass.torch
+model, rank = torch.nn.BatchNorm1d(1, momentum=0.9), windlass.rank()
+optimizer = torch.optim.SGD(model.parameters(), lr=1)
+windlass.torch.join(model, optimizer, share=SHARE)
+for step in range(3):
+    awaited = {(0, 0): "1-1", (1, 2): "0-0"}.get((rank, step))
+    while awaited and not os.path.exists(awaited): time.sleep(0.01)
+    optimizer.zero_grad()
+    (-sum(model(torch.tensor([[-0.01], [0.01]])).mean() for _ in range(4)) / 4).backward()
+    optimizer.step()
+    assert model.running_var > 0, model.running_var
+    open(f"{rank}-{step}", "w").close()
+windlass.torch.finish(model)
+"""
+
+
+@pytest.mark.ci
+@requires("torch")
+@pytest.mark.parametrize(
+    ("share", "mode"), [("gradients", "async"), ("updates", "async"), ("updates", "fedasync --sync-every 1")]
+)
+def test_a_first_forward_pass_without_a_loader_undoes_no_step(workspace, share, mode):
+    workspace.train(LATE_START.replace("SHARE", repr(share)), f"--workers 2 --mode {mode}")
+    if mode == "async":
+        assert workspace.model()["bias"].item() == pytest.approx(6)
 
 
 @pytest.mark.ci

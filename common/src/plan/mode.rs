@@ -213,11 +213,12 @@ impl Mode {
     }
 
     /// Whether a push holds the values of running statistics rather than their change, as
-    /// [`mix_statistics`](crate::kernels::statistics::mix_statistics) expects. These modes add up stale pushes.
+    /// [`mix_statistics`](crate::kernels::statistics::mix_statistics) expects. These modes apply stale pushes.
     pub fn mixes_statistics(&self) -> bool {
         match self {
-            Self::Async { .. } | Self::Ssp { .. } | Self::Softsync { .. } | Self::Fedbuff { .. } => true,
-            Self::Sync { .. } | Self::Fedavg(_) | Self::Fedasync { .. } => false,
+            Self::Async { .. } | Self::Ssp { .. } | Self::Softsync { .. } => true,
+            Self::Fedbuff { .. } | Self::Fedasync { .. } => true,
+            Self::Sync { .. } | Self::Fedavg(_) => false,
         }
     }
 

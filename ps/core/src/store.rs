@@ -511,16 +511,20 @@ impl ParameterStore {
     }
 
     /// Mixes the latest parameters with the model that results from applying `push` to `base`. That model
-    /// gets the weight `weight`.
+    /// gets the weight `weight`. For running statistics, the push holds that model's values.
     ///
     /// # Panics
     /// If the push or the base is not as long as the shard.
     pub fn mix(&mut self, base: &Snapshot, push: &[f32], weight: f32) {
         let mut bases = base.parameters().rev();
-        self.advance_version(|UpdateBuffers { offset, current, next, encode_target, .. }| {
+        self.advance_version(|UpdateBuffers { rule, offset, current, next, encode_target, .. }| {
             let base = bases.next().expect("a snapshot has every slice");
             let push = &push[offset..offset + base.len()];
             match current {
+                _ if rule == Some(UpdateRule::Change) => {
+                    current.into_iter().for_each(|current| next.copy_from_slice(current));
+                    mix_statistics(next, &[ScaledContribution { values: push, scale: weight }], 0);
+                }
                 Some(current) => mix(current, next, base, push, weight),
                 None => mix_in_place(next, base, push, weight),
             }

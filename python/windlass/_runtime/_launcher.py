@@ -335,6 +335,13 @@ def launcher_if_training() -> Launcher | None:
     return None if connection is None or connection.is_evaluator else connection
 
 
+def report_changed_resume(name: str, problem: str, *, hint: str) -> None:
+    """Warns that a resumed script does not continue as it would have. An automatic restart stops instead."""
+    if (connection := launcher_if_training()) is not None and connection.must_resume_exactly:
+        connection.stop_run(problem)
+    warn(name, problem, hint=hint)
+
+
 def socket_directory() -> Path:
     """Returns `Launcher.scratch`, without connecting."""
     return Path(os.environ[_SOCKET_VARIABLE]).parent

@@ -292,8 +292,8 @@ class Pushing(Strategy):
 
     def _prepare(self) -> None:
         # Any edit before the first step counts as loading, because every worker makes the same one.
-        if self._model_checksums() != self._joined_checksums:
-            self.weights_loaded()
+        if edited := {name for name, _ in self._model_checksums().items() - self._joined_checksums.items()}:
+            self.weights_loaded(edited if edited.issubset(self.variables.statistics) else None)
         if self._is_catching_up:
             self.has_loaded_weights = False
             self.replica.tables.discard_loaded()
@@ -337,7 +337,13 @@ class Pushing(Strategy):
 
     def _adopt_loaded_weights(self) -> None:
         self._on_assignment()
-        if self.launcher.rank == 0:
+        if self.launcher.rank != 0:
+            return
+        if (names := self._loaded_names) and names.issubset(self.variables.statistics):
+            # Without a loader, the first forward pass looks like this. Faster workers keep their steps.
+            self.check_finite()
+            self._publish(self.variables.some_pieces(self.replica.read(names)))
+        else:
             self._assign()
 
     def _on_assignment(self) -> None:

@@ -9,7 +9,8 @@ import jax.numpy as jnp
 import numpy as np
 from numpy.typing import NDArray
 
-from .._errors import refused, warn
+from .._errors import refused
+from .._runtime._launcher import report_changed_resume
 from .._state import _tree
 from .._state._progress import Progress
 from .._state._replica import Kind, Named, Replica
@@ -127,7 +128,7 @@ class TreeReplica(Replica):
 
     def load_own_state(self, state: str | None) -> None:
         if None not in (state, self.first_batch) and state != self.first_batch:
-            warn(
+            report_changed_resume(
                 "resumed-order",
                 "after the restart, the interrupted epoch has other batches than before, so some of its "
                 "examples are repeated and others are skipped",

@@ -6,6 +6,7 @@ import itertools
 import sys
 import weakref
 from collections.abc import Generator, Iterator
+from types import FrameType, GeneratorType
 from typing import Any
 
 import numpy as np
@@ -15,7 +16,7 @@ from torch.utils.data import DistributedSampler, RandomSampler
 from ..._batches import Epoch, StreamEpoch, deliver
 from ..._errors import if_script_joins, note, refused, warn
 from ..._runtime import _agreement
-from ..._runtime._launcher import rank, worker_info, world_size
+from ..._runtime._launcher import rank, report_changed_resume, worker_info, world_size
 from ..._state._progress import Cursor
 from .. import _privacy
 from .._exchange._average import AverageTraining
@@ -268,11 +269,11 @@ class _Iterator:
 
     def _advance_enumerate(self, count: int) -> None:
         """Makes `enumerate(loader)` continue its count, on which gradient accumulation usually depends."""
-        if self._training.averages and sys._getframe(2).f_globals.get("__name__") == "tqdm.std":
-            warn(
+        if _is_enumerated(sys._getframe(2)):
+            report_changed_resume(
                 "resumed-enumerate",
-                "tqdm hides the loader from enumerate(), whose count starts at 0 in the resumed epoch",
-                hint="if training depends on that count, write tqdm(enumerate(loader), total=len(loader))",
+                "the script enumerates a wrapper of its loader, so the count starts at 0 after the restart",
+                hint="enumerate the loader itself, as in tqdm(enumerate(loader), total=len(loader))",
             )
         self._is_counting = True
         for counter in gc.get_referrers(self):
@@ -281,6 +282,15 @@ class _Iterator:
                 for _ in range(count):
                     next(counter)
         self._is_counting = False
+
+
+def _is_enumerated(frame: FrameType) -> bool:
+    """Whether the frame is that of a generator, such as tqdm's, whose items `enumerate` counts."""
+    counters = (value for value in gc.get_objects() if type(value) is enumerate)
+    return any(
+        isinstance(source, GeneratorType) and source.gi_frame is frame
+        for source in gc.get_referents(*counters)
+    )
 
 
 def _train(loader: PartitionedLoader, training: Training, completed: list[int]) -> Generator[Any, None, None]:

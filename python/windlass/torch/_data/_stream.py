@@ -20,7 +20,7 @@ from ... import _errors
 from ..._errors import diagnostic, if_script_joins, note, refused, warn
 from ..._runtime import _agreement, _fingerprint, _sketch
 from ..._runtime._fingerprint import Fingerprint
-from ..._runtime._launcher import rank, world_size
+from ..._runtime._launcher import rank, report_changed_resume, world_size
 from ..._state._files import write_atomically
 from ..._strategies import Average, Strategy
 from ..._strategies.store import CoordinatorStore
@@ -124,7 +124,7 @@ class Stream:
 
     def _check_order(self, numbers: StreamRandom) -> None:
         if self._may_be_reordered and self._is_random(numbers):
-            warn(
+            report_changed_resume(
                 "resumed-order",
                 "a split stream resumes with other random numbers, so if it shuffles, it repeats some "
                 "examples and misses others",

@@ -85,6 +85,10 @@ class GradientsTraining(Training):
     def _complete_overlap(self, overlap: Overlap, lr: float) -> None:
         if self._is_overlap_optional and overlap.is_first_step and not overlap.is_untouched():
             self._is_overlap_possible = False
+        if self._overlapped_lr is not None:
+            for name, pushed in self.strategy.pushed_statistics().items():
+                if pushed.tobytes() != self._flat[self.strategy.variables.places[name]].tobytes():
+                    self._reject_overlap(f"{name} changed between backward() and optimizer.step()")
         self._begin_overlapped_push(lr)
         overlap.complete()
         self._overlapped_lr = None

@@ -6,6 +6,7 @@ from typing import Any
 from torch import nn
 
 from ..._errors import warn
+from ..._runtime._launcher import launcher_if_training
 from ..._state import _devices, _tree
 
 
@@ -16,10 +17,12 @@ def capture(roots: Sequence[nn.Module]) -> dict[str, Any]:
         try:
             states[name] = _tree.serialize(module.get_extra_state())
         except TypeError as error:
+            problem = f"the extra state of {type(module).__name__} cannot be saved ({error})"
+            if (link := launcher_if_training()) is not None:
+                link.report_obstacle(problem)
             warn(
                 "unsaved-state",
-                f"the extra state of {type(module).__name__} cannot be saved ({error}), so a restart "
-                "resets it",
+                f"{problem}, so a restart resets it",
                 hint="return only tensors, numbers and containers from get_extra_state()",
             )
     return states
