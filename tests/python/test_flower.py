@@ -187,7 +187,7 @@ def start(workspace, flags="", *, app=APP, fault="", launcher=("windlass", "flow
         flags += " --run-dir run" + " --workers 2" * ("--workers" not in flags)
     if fault.startswith("kill"):
         # The app appends to the logs that the tests read.
-        flags += " --restarts 2"
+        flags += "" if "--restarts" in flags else " --restarts 2"
     arguments = "app", "--clients", CLIENTS, "--run-config", overrides, *flags.split()
     return workspace.start(*launcher, *arguments, env={"FAULT": fault})
 

@@ -339,7 +339,7 @@ def test_with_other_workers_the_interrupted_epoch_starts_again(workspace):
 @pytest.mark.parametrize("mode", ["async", "fedavg", "diloco --sync-every 4 --membership fixed"])
 def test_in_other_modes_a_killed_worker_continues_after_its_last_push(workspace, mode):
     trial = restart_trial(workspace, "jax")
-    trial.kill_worker(f"--workers 2 --mode {mode}", step=32, checkpoints=0)
+    trial.kill_worker(f"--workers 2 --mode {mode} --restarts 1", step=32, checkpoints=0)
     assert 27 <= trial.restart_step(rank=1) <= 33
     assert trial.steps(rank=1)[-1][-1] == 46
     assert np.isfinite(trial.result(rank=1)["loss"]).all() and len(trial.result(rank=1)["loss"]) == 6

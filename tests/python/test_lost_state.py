@@ -111,7 +111,7 @@ def test_sparse_pulls_send_running_statistics_in_full(workspace):
 @pytest.mark.slow
 @requires("torch")
 def test_integer_buffers_survive_the_restart_of_a_worker(workspace):
-    workspace.train(batch_norm(is_killed=True), "--workers 1")
+    workspace.train(batch_norm(is_killed=True), "--workers 1 --restarts 1")
     assert (workspace.path / "killed").exists()
     assert_matches_pytorch(workspace.model())
 

@@ -348,11 +348,11 @@ windlass.torch.finish(model)
 
 @requires("torch")
 @pytest.mark.slow
-@pytest.mark.parametrize(("codec", "center"), [("f32", 30), ("int4", 0)])
-def test_buffers_are_averaged_under_masks_and_no_digests_are_sent(study, codec, center):
-    # The server would reject a site that declares constants. With a codec, buffers keep their initial value.
+@pytest.mark.parametrize("codec", ["f32", "int4"])
+def test_buffers_are_averaged_under_masks_and_no_digests_are_sent(study, codec):
+    # The server would reject a site that declares constants.
     model = train_script(study, BUFFERS, f"--rounds 3 --pull-codec {codec}", [10, 20, 60])
-    assert model["center"] == pytest.approx(center)
+    assert model["center"] == pytest.approx(30)
     assert study.cohorts() == [[0, 1, 2]] * 3
 
 
