@@ -180,7 +180,7 @@ def test_the_rows_follow_a_script_that_does_not_use_the_checkpoint(
     workspace, undisturbed, source, restart_step
 ):
     trial = trial_of(workspace, source)
-    trial.kill_worker(FLAGS, step=18)
+    trial.kill_worker(f"{FLAGS} --restarts 1", step=18)
     assert trial.restart_step() == restart_step
     assert_identical(trial.result(), undisturbed())
 
@@ -256,7 +256,7 @@ def test_a_table_that_a_restarted_script_does_not_load_starts_from_the_initial_m
             faults.after_step(step)
     """
     save_file({f"{n}.weight": torch.full((1, 1), 100.0).numpy() for n in (0, 1)}, workspace.path / "first")
-    trial_of(workspace, source).kill_worker(f"{FLAGS} --init-from first", step=18)
+    trial_of(workspace, source).kill_worker(f"{FLAGS} --restarts 1 --init-from first", step=18)
     exported = load_file(workspace.path / "run/model.tables.safetensors")
     assert [exported[f"{n}.weight"].item() for n in (0, 1)] == [30, 130]
 

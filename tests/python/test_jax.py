@@ -217,7 +217,7 @@ def test_ignoring_the_restored_parameters_is_an_error(workspace):
 @pytest.mark.parametrize("mode", ["async", "fedavg", "diloco --sync-every 4 --membership fixed"])
 def test_in_other_modes_a_killed_worker_continues_after_its_last_push(workspace, mode):
     trial = restart_trial(workspace)
-    trial.kill_worker(f"--workers 2 --mode {mode}", step=16, checkpoints=0)
+    trial.kill_worker(f"--workers 2 --mode {mode} --restarts 1", step=16, checkpoints=0)
     epochs = [record["epoch"] for record in trial.starts(rank=1)[-1]]
     assert epochs[0] == 5 and epochs[-1] == 9
     assert_identical(trial.result(0), trial.result(1))

@@ -106,7 +106,7 @@ def test_all_ranks_continue_from_the_script_s_checkpoint(workspace, victim):
     ],
 )
 def test_outside_sync_the_servers_take_the_weights_of_the_script_s_checkpoint(workspace, flags):
-    launcher = start_paused(workspace, flags)
+    launcher = start_paused(workspace, f"{flags} --restarts 1")
     step, weights, state = torch.load(workspace.path / "checkpoint.pt")
     state["param_groups"][0]["lr"], weights["bias"] = 0, torch.full((50,), 7.0)
     torch.save((step, weights, state), workspace.path / "checkpoint.pt")
@@ -145,7 +145,7 @@ def test_a_stopped_run_resumes(workspace, flags, stop):
 @slow
 @pytest.mark.parametrize("flags", ["--mode sync", "--mode diloco --sync-every 2"])
 def test_join_restarts_the_ranks_on_all_nodes(workspace, flags):
-    command = f"windlass join run --host 127.0.0.1 --workers 2 {flags} --".split()
+    command = f"windlass join run --host 127.0.0.1 --workers 2 --restarts 1 {flags} --".split()
     command += [torch_python(), "-m", "windlass", prepare(workspace)]
     nodes = [workspace.start(*command, env={"WINDLASS_RANK": rank}) for rank in "01"]
     nodes[1].until((workspace.path / "paused").exists)

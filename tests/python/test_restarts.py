@@ -80,6 +80,7 @@ for epoch in windlass.epochs(5):
 
 # The first checkpoint is in the second epoch. The fault follows in the same epoch, before the next one.
 FLAGS = "--workers 2 --checkpoint-every 13steps"
+RESTARTING = f"{FLAGS} --restarts 1"
 FAULT_STEP = 18
 
 
@@ -223,7 +224,7 @@ def test_a_loop_over_steps_continues_at_the_checkpoint(workspace, undisturbed):
 def test_a_plain_loop_skips_what_is_done(workspace, undisturbed):
     per_epoch = "per_epoch = torch.optim.lr_scheduler.StepLR(optimizer, 1, gamma=1)"
     trial = trial_of(workspace, plain_loop("per_epoch.step()").replace(JOIN, f"{per_epoch}\n{JOIN}"))
-    done = trial.kill_worker(FLAGS, step=FAULT_STEP)
+    done = trial.kill_worker(RESTARTING, step=FAULT_STEP)
     assert_continued_in_mid_epoch(trial)
     assert_same_model(trial, undisturbed)
     assert "windlass.epochs" in done.stderr
@@ -238,7 +239,7 @@ def test_a_plain_loop_skips_what_is_done(workspace, undisturbed):
 )
 def test_a_plain_loop_that_cannot_skip_starts_over(workspace, undisturbed, after_epoch):
     trial = trial_of(workspace, plain_loop(after_epoch))
-    trial.kill_worker(FLAGS, step=FAULT_STEP)
+    trial.kill_worker(RESTARTING, step=FAULT_STEP)
     assert trial.restart_step() == 0
     assert_same_model(trial, undisturbed)
 
@@ -251,7 +252,7 @@ for step in range(50):
     train(step, torch.randint(80, (4,)))
 {FINISH}"""
     trial = trial_of(workspace, source)
-    trial.kill_worker(FLAGS, step=FAULT_STEP)
+    trial.kill_worker(RESTARTING, step=FAULT_STEP)
     assert trial.restart_step() == 0
     assert_same_results(trial, undisturbed_run(workspace, source))
 
@@ -262,7 +263,7 @@ def test_a_script_with_its_own_checkpoint_skips_nothing(workspace):
     for file in workspace.path.glob("last-*.pt"):
         file.unlink()
     trial = trial_of(workspace, OWN_CHECKPOINT)
-    trial.kill_worker(FLAGS, step=FAULT_STEP)
+    trial.kill_worker(RESTARTING, step=FAULT_STEP)
     assert [trial.steps(rank)[-1] for rank in range(2)] == [list(range(10, 50))] * 2
     assert_same_results(trial, reference)
 
@@ -278,7 +279,7 @@ def test_a_script_with_its_own_checkpoint_skips_nothing(workspace):
 )
 def test_outside_sync_only_the_killed_worker_restarts_after_its_last_push(workspace, flags, pushed_steps):
     trial = trial_of(workspace, WITHOUT_ROLLBACK)
-    trial.kill_worker(f"--workers 2 {flags}", step=FAULT_STEP, checkpoints=0)
+    trial.kill_worker(f"--workers 2 --restarts 1 {flags}", step=FAULT_STEP, checkpoints=0)
     assert trial.steps(0) == [list(range(50))]
     assert trial.steps(1) == [list(range(FAULT_STEP + 1)), list(range(pushed_steps, 50))]
     (survivor,), (killed, restarted) = trial.starts(0), trial.starts(1)

@@ -43,8 +43,9 @@ def test_generated_streams(workspace, method, mode, workers, seeds):
     plain = [torch_python(), SCRIPT, method.replace("spawn", "fork"), *seeds]
     for rank in range(workers):
         workspace.run(*plain, env={"RANK": str(rank), "WORLD_SIZE": str(workers)})
-    flags = f"--mode {mode} --workers {workers} --servers 1".split()
-    workspace.run("windlass", "train", *flags, "--", torch_python(), SCRIPT, method, *seeds)
-    expected, found = (complete_cases(workspace, name, workers, seeds) for name in ("torchrun", "windlass"))
+    expected = sorted(complete_cases(workspace, "torchrun", workers, seeds))
     assert len(expected) > len(seeds) / 2, "most cases must test something"
-    assert expected - found == set()
+    # The other cases repeat examples under torchrun too, which Windlass may reject.
+    flags = f"--mode {mode} --workers {workers} --servers 1".split()
+    workspace.run("windlass", "train", *flags, "--", torch_python(), SCRIPT, method, *expected)
+    assert complete_cases(workspace, "windlass", workers, expected) == set(expected)

@@ -104,13 +104,14 @@ def test_an_extended_study_matches_an_uninterrupted_one(study, script, rounds, e
 
 @pytest.mark.slow
 @requires("torch")
-@pytest.mark.parametrize(("rounds", "flags"), [(4, ""), (7, "--sync-every 2")])
-def test_a_site_that_fails_after_its_update_repeats_those_steps(study, rounds, flags):
+@pytest.mark.parametrize(("rounds", "flags", "epochs"), [(4, "", 3), (7, "--sync-every 2", 2)])
+def test_a_site_that_fails_after_its_batches_repeats_those_steps(study, rounds, flags, epochs):
     serve_script(study, TORCH, rounds, flags)
     study.join("s0", "--", *site_command(study.workspace), 4, env={"FAIL_AFTER": "1"}).finish(5)
     site = study.join("s0", "--", *site_command(study.workspace), 4)
     finish(site, study.server)
-    assert re.findall(r"epoch (\d): \[(\S+)\]", site.output) == [("1", "0.0125"), ("2", "0.00625")]
+    rates = [("1", "0.0125"), ("2", "0.00625"), ("3", "0.003125")]
+    assert re.findall(r"epoch (\d): \[(\S+)\]", site.output) == rates[:epochs]
     assert study.cohorts() == [[0]] * rounds
 
 
@@ -121,7 +122,7 @@ def test_a_worker_that_cannot_resume_at_the_end_of_an_epoch_starts_over(workspac
         'assert os.environ.get("FAIL_AFTER") != str(epoch)',
         'if epoch == 1 and not os.path.exists("killed"): os.mkdir("killed"); os.kill(os.getpid(), 9)',
     )
-    output = workspace.train(script, "--mode fedavg --workers 1").stderr
+    output = workspace.train(script, "--mode fedavg --workers 1 --restarts 2").stderr
     assert "resumed at the end of an epoch (ZeroDivisionError" in output
 
 

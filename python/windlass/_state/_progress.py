@@ -228,6 +228,11 @@ class Progress:
         else:
             epoch, self._epochs = self._epochs, self._epochs + 1
         cursor = self._cursors[epoch] = Cursor(epoch)
+        is_target = self.target is not None and self.target.position.epoch == epoch
+        if is_target and not has_jumped and self._saved_cursors.get(epoch) == (0, None):
+            # The script had not yet drawn this epoch's order, so it needs its random numbers back first.
+            del self._saved_cursors[epoch]
+            self.arrive()
         if epoch in self._saved_cursors:
             cursor.offset, cursor.details = self._saved_cursors.pop(epoch)
             cursor.is_resumed = cursor.has_trained = True
