@@ -5,11 +5,13 @@ import re
 
 from manual import ROOT, files, name
 
+WARNING_CALLS = "warn", "report_changed_resume", "Difference"
+
 
 def python_names():
     for file in (ROOT / "python/windlass").rglob("*.py"):
         for node in ast.walk(ast.parse(file.read_text())):
-            is_warning = isinstance(node, ast.Call) and getattr(node.func, "id", "") in ("warn", "Difference")
+            is_warning = isinstance(node, ast.Call) and getattr(node.func, "id", "") in WARNING_CALLS
             if is_warning and isinstance(node.args[0], ast.Constant):
                 yield node.args[0].value
 
