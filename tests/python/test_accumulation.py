@@ -76,7 +76,7 @@ def train(workspace, source, flags, arguments):
     ],
 )
 def test_a_step_may_span_two_epochs(workspace, arguments):
-    train(workspace, TORCH, "--checkpoint-every 2steps --restarts 1", arguments)
+    train(workspace, TORCH, "--checkpoint-every 2steps --restarts 2", arguments)
 
 
 @pytest.mark.slow

@@ -120,7 +120,9 @@ def diloco_reference(sync_every, lr, momentum):
 @pytest.mark.parametrize("variant", ["list", "scaled"])
 def test_accumulation_schedulers_scalers_and_masks_survive_a_restart(workspace, variant):
     workspace.run(
-        *"windlass train --run-dir run --workers 1 --".split(), *workspace.write(RESTARTED), variant
+        *"windlass train --run-dir run --workers 1 --restarts 2 --".split(),
+        *workspace.write(RESTARTED),
+        variant,
     )
     assert set(workspace.model()) == {"weight", "bias", "mask"}
 
@@ -135,7 +137,9 @@ def test_a_snapshot_that_falls_due_during_accumulation_loses_no_gradient(workspa
         "LocalState.is_snapshot_due = property(lambda _: batch() == 20)\n"
     )
     command = workspace.write(due_after_batch_20 + RESTARTED)
-    result = workspace.run(*"windlass train --run-dir run --workers 1 --".split(), *command, "list")
+    result = workspace.run(
+        *"windlass train --run-dir run --workers 1 --restarts 2 --".split(), *command, "list"
+    )
     assert "restarting it" in result.stdout + result.stderr
 
 
@@ -279,7 +283,7 @@ def test_killing_a_worker_does_not_change_the_result_of_the_servers_optimizer(wo
         "pathlib.Path('killed').touch(); os.kill(os.getpid(), signal.SIGKILL)"
     )
     undisturbed = train(workspace, "--workers 2", run="undisturbed", **parts)
-    assert train(workspace, "--workers 2", after_step=kill, **parts) == undisturbed
+    assert train(workspace, "--workers 2 --restarts 2", after_step=kill, **parts) == undisturbed
     assert (workspace.path / "killed").exists()
 
 
