@@ -20,7 +20,8 @@ mod ui;
 use std::process::ExitCode;
 use std::time::SystemTime;
 
-use windlass_process::{sanitize_for_terminal, with_hint_lines};
+use windlass_common::problem::Problem;
+use windlass_process::sanitize_for_terminal;
 
 fn main() -> ExitCode {
     let started = SystemTime::now();
@@ -35,7 +36,7 @@ fn main() -> ExitCode {
 /// Prints a usage error, or the help that was asked for.
 fn exit_with(error: &clap::Error) -> ! {
     let original = error.render().to_string();
-    let text = with_hint_lines(&sanitize_for_terminal(&original));
+    let text = Problem::new(sanitize_for_terminal(&original)).lines();
     if text == original {
         // clap adds color.
         error.exit();

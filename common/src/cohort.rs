@@ -164,12 +164,6 @@ impl ClientAssignment {
         }
         moved
     }
-
-    /// An alias that released programs may use.
-    #[doc(hidden)]
-    pub fn deal_anew(&mut self, members: &[WorkerId]) -> Vec<ClientTask> {
-        self.reassign(members)
-    }
 }
 
 /// Samples the client that a worker trains at `step`, uniformly from those that it hosts. Modes without

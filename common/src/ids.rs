@@ -135,10 +135,6 @@ impl Stage {
     }
 }
 
-/// A compatibility alias for [`MembershipVersion`].
-#[doc(hidden)]
-pub use MembershipVersion as Term;
-
 /// The id of a run, which all of its processes share. It is displayed as 16 hexadecimal digits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[derive(Archive, Serialize, Deserialize)]

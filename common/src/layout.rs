@@ -9,10 +9,6 @@ use serde::{Deserialize, Serialize};
 use crate::ids::VariableId;
 use crate::rng::{self, RngPurpose};
 
-// Compatibility aliases that released programs may use.
-#[doc(hidden)]
-pub use self::{Initializer as Initial, PARAMETERS_MAX as VALUES_MAX};
-
 /// The maximum number of variables in a model.
 pub const VARIABLES_MAX: usize = 65_536;
 /// The maximum number of dimensions of a variable.

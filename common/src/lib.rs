@@ -21,6 +21,7 @@ pub mod optimizer;
 pub mod placement;
 pub mod plan;
 pub mod privacy;
+pub mod problem;
 pub mod recorder;
 pub mod records;
 pub mod recycler;

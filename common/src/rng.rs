@@ -9,10 +9,6 @@
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng as _, SeedableRng as _};
 
-// Aliases for compatibility with released programs.
-#[doc(hidden)]
-pub use self::RngPurpose as Purpose;
-
 /// Identifies an independent stream of random numbers by its use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RngPurpose<'a> {

@@ -8,6 +8,7 @@ use pyo3::prelude::*;
 use pyo3::types::PyDict;
 use windlass_common::embedding::{self, RecordKind, Table, TableColumns, TableSpec, Tables};
 use windlass_common::ids::TableId;
+use windlass_common::problem::Problem;
 use windlass_common::wire::RowGradients;
 
 use crate::{ByRank, Client};
@@ -112,7 +113,7 @@ impl LocalTable {
             candidates: unsigned(&candidates)?.as_chunks().0.to_vec(),
         };
         let mut table = self.0.write();
-        let with_hint = |problem: String| PyValueError::new_err(problem.replace("; hint: ", "\nhint: "));
+        let with_hint = |problem: String| PyValueError::new_err(Problem::new(problem).lines());
         table.spec().check_room(&columns.ids).map_err(with_hint)?;
         let (layout, step) = (table.spec().layout(), table.step());
         table.insert(RecordKind::Row, &columns.row_records(layout, step));

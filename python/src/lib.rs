@@ -24,6 +24,7 @@ use pyo3::types::PyBytes;
 use windlass_common::exit::FailureKind;
 use windlass_common::ids::{ClientId, GroupId, WorkerId};
 use windlass_common::plan::{Mode, Model, Plan};
+use windlass_common::problem::Problem;
 use windlass_common::records::{InitialModel, Milestone};
 use windlass_common::wire::{self, CallWork, ModelVariable, OnFinished, WorkerReport};
 use windlass_worker::client::{
@@ -83,13 +84,8 @@ async fn signal_raised() {
     }
 }
 
-/// Moves the hint of a library error, written as `problem; hint: remedy`, to a separate line.
-fn split_hint(message: &str) -> String {
-    message.replace("; hint: ", "\nhint: ")
-}
-
 fn exception(error: &ClientError) -> PyErr {
-    let text = split_hint(&error.to_string());
+    let text = Problem::new(error).lines();
     match error {
         ClientError::Rejected(_)
         | ClientError::WrongRole { .. }
@@ -222,7 +218,7 @@ impl Client {
         if let Some(message) = mismatch {
             // Abort the run, because the other workers would wait for this one.
             py.detach(|| client.abort(message.clone())).map_err(|error| exception(&error))?;
-            return Err(Refused::new_err(split_hint(&message)));
+            return Err(Refused::new_err(Problem::new(message).lines()));
         }
         Ok(Self::of(client, options))
     }
@@ -781,7 +777,7 @@ impl Client {
             return Ok(());
         };
         drop((overlapped, reduce));
-        let aborted = py.detach(|| client.abort_as(reason, kind));
+        let aborted = py.detach(|| client.abort_as(Problem::new(reason).to_string(), kind));
         to_python(py, aborted.map_err(|error| self.watch.explain(error)))
     }
 }
@@ -797,7 +793,7 @@ fn partition_examples<'py>(
 ) -> PyResult<Vec<Bound<'py, PyArray1<u32>>>> {
     let labels = labels.as_array().to_vec();
     let parts = py.detach(|| partition::by_labels(spec, &labels, seed, clients));
-    let parts = parts.map_err(|message| Refused::new_err(split_hint(&message)))?;
+    let parts = parts.map_err(|message| Refused::new_err(Problem::new(message).lines()))?;
     Ok(parts.into_iter().map(|indices| PyArray1::from_vec(py, indices)).collect())
 }
 

@@ -105,7 +105,7 @@ def main() -> None:
             reply(state, *gradient, state_bytes=len(state), has_gradient=result is not None)
             del request, result, gradient
     except WindlassError as error:
-        reply(error=str(error).replace("\nhint: ", "; hint: "))
+        reply(error=str(error))
     except Exception as error:
         frames = error.__traceback__
         while frames and frames.tb_frame.f_code.co_filename == __file__:

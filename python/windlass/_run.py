@@ -303,27 +303,3 @@ class Run:
         """Internal: fails the run for all workers, because this one cannot continue."""
         if self._strategy is not None:
             self._strategy.connection.abort(reason)
-
-    # The names of earlier releases.
-    give_up = abort
-
-    @property
-    def is_astray(self) -> bool:
-        """Internal: an alias of `needs_initial_sync`."""
-        return self.needs_initial_sync
-
-    @property
-    def is_local(self) -> bool:
-        """Internal: whether the run uses `--sync-every`."""
-        return self._strategy is not None and self._strategy.launcher.takes_local_steps
-
-    @property
-    def values(self) -> Flat:
-        """Internal: the parameters most recently received from the servers, as one flat array."""
-        assert self._strategy is not None
-        variables = self._strategy.variables
-        if self._strategy.averages:
-            return variables.pack(self._strategy.replica, variables.empty())
-        return self._strategy.connection.values
-
-    start = values

@@ -12,6 +12,7 @@ mod csv_export;
 mod data;
 pub mod format;
 mod html;
+pub mod layout;
 pub mod live;
 mod metric;
 mod narrative;

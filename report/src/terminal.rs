@@ -2,8 +2,8 @@
 
 use crate::conclusion::conclusion;
 use crate::data::Comparison;
+use crate::layout::wrap;
 use crate::narrative::{findings, setup_facts};
-use crate::table::wrap_text;
 use crate::tables::{overview, tables};
 
 /// Renders a comparison as text, with lines of at most `width` characters.
@@ -22,7 +22,7 @@ pub fn terminal(comparison: &Comparison, width: usize) -> String {
             .collect(),
     );
     parts.push(format!("Command:  {}\n", comparison.command));
-    parts.push(wrap_text(&comparison.title, width).join("\n") + "\n");
+    parts.push(wrap(&comparison.title, width, "").join("\n") + "\n");
     parts.extend(overview(comparison).map(|table| table.render_text(width)));
     parts.push(conclusion(comparison).iter().map(|sentence| hanging_indent("- ", sentence, width)).collect());
     if !comparison.warnings.is_empty() {
@@ -36,7 +36,7 @@ pub fn terminal(comparison: &Comparison, width: usize) -> String {
 /// Wraps `text` after `label`, indenting continuation lines by the width of the label.
 fn hanging_indent(label: &str, text: &str, width: usize) -> String {
     let indent = label.chars().count();
-    let lines = wrap_text(text, width.saturating_sub(indent));
+    let lines = wrap(text, width.saturating_sub(indent), "");
     format!("{label}{}\n", lines.join(&format!("\n{}", " ".repeat(indent))))
 }
 

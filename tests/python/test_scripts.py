@@ -355,18 +355,6 @@ def test_an_interrupted_run_resumes_with_the_printed_command(workspace):
     assert int(re.search(r"resumed at (\d+)", done.stdout)[1]) >= 5
 
 
-def test_earlier_names_on_a_run_still_work(workspace):
-    source = """
-import numpy as np, windlass
-run = windlass.join({"w": np.ones(2)})
-print("old names", run.is_astray, run.is_local, run.start)
-run.give_up("no more data")
-"""
-    done = workspace.train(source, "--workers 1", code=5)
-    assert "old names False False [1. 1.]" in workspace.log(0)
-    assert "no more data" in done.stderr
-
-
 def test_without_the_launcher_arrays_pass_through():
     run = windlass.join({"a": np.zeros((2, 3)), "b": np.float32(1)})
     assert windlass.is_alone()

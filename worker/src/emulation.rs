@@ -15,27 +15,6 @@ use windlass_common::records::StepTimeOverruns;
 
 use crate::client::Timeline;
 
-// An alias for backward compatibility.
-#[doc(hidden)]
-pub use self::StepTimer as Begun;
-
-/// The error type of [`Emulation::end`], which custom workers may name. It is never returned: a step that
-/// overruns its time is counted instead.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "step {step} took {found:?} to compute, longer than its emulated {planned:?} and the mean of {mean:?}"
-)]
-pub struct StepTimeError {
-    /// The index of the step among all of this worker's steps.
-    pub step: u64,
-    /// The step's emulated duration.
-    pub planned: Duration,
-    /// The mean of the distribution from which the duration was sampled.
-    pub mean: Duration,
-    /// The time that the step actually took.
-    pub found: Duration,
-}
-
 /// Emulates a worker's speed by padding each step to a sampled duration.
 #[derive(Debug)]
 pub struct Emulation {
@@ -174,15 +153,6 @@ impl Emulation {
         let computed = timer.compute_time();
         self.computing += computed;
         computed
-    }
-
-    /// The same as [`finish`](Self::finish).
-    ///
-    /// # Errors
-    /// Never.
-    #[deprecated(note = "use `finish`, since an overrun is counted and is not an error")]
-    pub fn end(&mut self, timer: StepTimer) -> Result<Duration, StepTimeError> {
-        Ok(self.finish(timer))
     }
 
     /// Sleeps for the rest of a step, and returns that step's overrun statistics.

@@ -26,7 +26,3 @@ pub mod training;
 pub use overlap::should_stream_push;
 pub use windlass_data as data;
 pub use windlass_models as models;
-
-// An alias for backward compatibility.
-#[doc(hidden)]
-pub use self::should_stream_push as is_in_parts;

@@ -21,10 +21,6 @@ use crate::client::control_stream::{COORDINATOR, ControlStream, CoordinatorMessa
 use crate::client::shard_stream::ShardStream;
 use crate::client::{ClientError, Timeouts};
 
-// Aliases for backward compatibility.
-#[doc(hidden)]
-pub use self::{SnapshotResult as SnapshotSeen, StatusEvent as Seen};
-
 /// Observes a run without taking part in it.
 #[derive(Debug)]
 pub struct Observer;

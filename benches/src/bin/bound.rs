@@ -94,7 +94,7 @@ fn main() -> anyhow::Result<()> {
 fn train(flags: &Flags, codecs: &CodecPair) -> anyhow::Result<(f64, f64)> {
     let Flags { model, batch, workers, passes, .. } = flags;
     let cluster = format!("--mode async --servers 1 --workers {workers}");
-    let line = format!("{cluster} --model {model} --batch {batch} --epochs {passes} {UNEVALUATED}");
+    let line = format!("{cluster} --model {model} --batch-size {batch} --epochs {passes} {UNEVALUATED}");
     let trained = flags.program.train(&line, &codecs.flags())?;
     Ok((trained.figure("steps_per_s")?, trained.figure("launch_to_first_step_s")?))
 }

@@ -169,7 +169,7 @@ fn step(flags: &Flags, model: &str, step_ms: f64, workers: u64, overlap: bool) -
     let passes = (flags.steps * flags.batch * workers) as f64 / EXAMPLES;
     let cluster = format!("--mode sync --servers 1 --workers {workers} --step-time const:{step_ms}ms");
     let line = format!("{cluster} --model {model} --epochs {passes} {UNEVALUATED}");
-    let line = format!("{line} --batch {} --link-rate {}mbit", flags.batch, flags.link_mbit);
+    let line = format!("{line} --batch-size {} --link-rate {}mbit", flags.batch, flags.link_mbit);
     let trained = flags.program.train(&line, if overlap { &[] } else { &["--no-overlap"] })?;
     let steps = trained.figure("steps")?;
     let whole = trained.figure("training_s")? * 1e3 / (steps - 1.0).max(1.0);

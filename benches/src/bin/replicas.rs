@@ -28,7 +28,8 @@ fn main() -> anyhow::Result<()> {
     let before = CpuTicks::now();
     for (mode, workers) in [("sync", 4), ("async", 2)] {
         let cluster = format!("--mode {mode} --servers 2 --workers {workers} --push-codec {push_codec}");
-        let line = format!("{cluster} --model {model} --batch 64 --epochs {passes} --checkpoint-every never");
+        let line =
+            format!("{cluster} --model {model} --batch-size 64 --epochs {passes} --checkpoint-every never");
         println!("standbys: {line}");
         compare_pairs(pairs, |has_standbys| {
             let line = format!("{line} {UNEVALUATED} --replicas {}", u8::from(has_standbys));

@@ -86,12 +86,10 @@ fn bare(flags: &Flags, cores: usize) -> anyhow::Result<(f64, f64)> {
         let (mut training, mut push) = (LocalTraining::default(), vec![0.0; start.len()]);
         let (owned, work, start) = (&owned, &work, &start);
         Ok(move || {
-            (0..cohort).try_for_each(|client| {
+            for client in 0..cohort {
                 let key = (1, ClientId(client), 0);
-                training
-                    .train(&mut *model, owned, key, work, start, &mut push, &mut Emulation::none())
-                    .map(drop)
-            })?;
+                training.train(&mut *model, owned, key, work, start, &mut push, &mut Emulation::none());
+            }
             Ok(())
         })
     })?;
@@ -110,7 +108,7 @@ fn bare(flags: &Flags, cores: usize) -> anyhow::Result<(f64, f64)> {
 fn train(flags: &Flags) -> anyhow::Result<f64> {
     let Flags { model, clients, workers, servers, rounds, .. } = flags;
     let cluster = format!("--mode fedavg --workers {workers} --servers {servers} --clients {clients}");
-    let line = format!("{cluster} --fraction 0.1 --local-epochs 1 --batch 10 --rounds {rounds}");
+    let line = format!("{cluster} --fraction 0.1 --local-epochs 1 --batch-size 10 --rounds {rounds}");
     let trained = flags.program.train(&line, &["--model", model])?;
     let seconds = trained.figure("training_s")?;
     let evaluated = trained.summary["evaluations"].as_array().map_or(0, Vec::len);

@@ -73,10 +73,10 @@ pub(crate) struct CompareFlags {
     #[arg(long, value_name = "LR,...", value_delimiter = ',', value_parser = values::positive_lr)]
     pub(crate) grid: Vec<f64>,
     /// Epochs per trial of --lr auto [default: a quarter of the budget, but at least one epoch of it]
-    #[arg(long, alias = "grid-passes", value_name = "N")]
+    #[arg(long, value_name = "N")]
     pub(crate) grid_epochs: Option<f64>,
     /// Learning rates to run in addition to the common one, such as sync=0.464,async=0.1
-    #[arg(long, alias = "mode-rates", value_name = "MODE=LR,...", value_delimiter = ',', value_parser = mode_lr)]
+    #[arg(long, value_name = "MODE=LR,...", value_delimiter = ',', value_parser = mode_lr)]
     pub(crate) mode_lrs: Vec<(String, f64)>,
     /// Runs per mode, with consecutive seeds
     ///

@@ -144,7 +144,6 @@ pub(crate) enum ScaleFlag {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum MissingFlag {
     /// Reject the file
-    #[value(alias = "refuse")]
     Error,
     /// Use the column's mean over the training data
     Mean,

@@ -70,7 +70,7 @@ pub(crate) struct FederatedFlags {
     /// How to weight clients in the average [default: examples; uniform with --sampler by-size]
     ///
     /// The default is also uniform for a script that uses --sync-every and does not know the size of its data.
-    #[arg(long, alias = "weights", value_name = "RULE", value_enum)]
+    #[arg(long, value_name = "RULE", value_enum)]
     pub(crate) client_weighting: Option<WeightingFlag>,
     /// How to combine a round's updates: mean, median, trimmed:K or FILE:NAME
     ///
@@ -89,13 +89,7 @@ pub(crate) struct FederatedFlags {
     #[arg(long, value_name = "RULE", value_enum)]
     pub(crate) hosting: Option<HostingFlag>,
     /// Local epochs per client update
-    #[arg(
-        long,
-        alias = "local-passes",
-        value_name = "N",
-        default_value_t = 1,
-        conflicts_with = "local_steps"
-    )]
+    #[arg(long, value_name = "N", default_value_t = 1, conflicts_with = "local_steps")]
     pub(crate) local_epochs: u32,
     /// Local steps per client update, instead of --local-epochs
     #[arg(long, value_name = "N")]
@@ -103,10 +97,10 @@ pub(crate) struct FederatedFlags {
     /// Learning rate of the clients
     ///
     /// A script gets it in place of {lr} in its arguments, and only if you pass this flag.
-    #[arg(long, alias = "local-rate", value_name = "LR", default_value_t = 0.1)]
+    #[arg(long, value_name = "LR", default_value_t = 0.1)]
     pub(crate) local_lr: f64,
     /// Factor applied to the clients' learning rate after each round
-    #[arg(long, alias = "local-rate-decay", value_name = "FACTOR", default_value_t = 1.0)]
+    #[arg(long, value_name = "FACTOR", default_value_t = 1.0)]
     pub(crate) local_lr_decay: f64,
     /// Momentum of the clients' SGD
     #[arg(long, value_name = "MOMENTUM", default_value_t = 0.0)]
@@ -148,7 +142,7 @@ pub(crate) struct EmulationFlags {
     #[arg(long, value_name = "PATTERN", default_value = "permanent")]
     pub(crate) slow_pattern: SlowPattern,
     /// Fraction of a round's clients that drop out
-    #[arg(long, alias = "dropout", value_name = "FRACTION", default_value_t = 0.0)]
+    #[arg(long, value_name = "FRACTION", default_value_t = 0.0)]
     pub(crate) client_dropout: f64,
     /// Bandwidth of each worker's link in each direction, such as 100mbit [default: unlimited]
     #[arg(long, value_name = "RATE")]

@@ -49,7 +49,7 @@ pub(crate) struct WatchFlags {
     #[arg(long, value_name = "DIR", conflicts_with = "run")]
     pub(crate) record: Option<PathBuf>,
     /// How long to wait for the coordinator and all servers
-    #[arg(long, alias = "connect-deadline", value_name = "TIME", default_value = "10s",
+    #[arg(long, value_name = "TIME", default_value = "10s",
           value_parser = duration::parse_timeout)]
     pub(crate) connect_timeout: u64,
     /// Print only the outcome
@@ -69,7 +69,7 @@ pub(crate) struct TopFlags {
     #[arg(long)]
     pub(crate) json: bool,
     /// How long to wait for the coordinator
-    #[arg(long, alias = "connect-deadline", value_name = "TIME", default_value = "10s",
+    #[arg(long, value_name = "TIME", default_value = "10s",
           value_parser = duration::parse_timeout)]
     pub(crate) connect_timeout: u64,
 }

@@ -68,7 +68,7 @@ pub(crate) struct TrainFlags {
     /// Start from the parameters in a safetensors file or a finished run [default: random]
     ///
     /// The data's columns and classes are matched to the model's by name.
-    #[arg(long, alias = "from", value_name = "MODEL", help_heading = "Run")]
+    #[arg(long, value_name = "MODEL", help_heading = "Run")]
     pub(crate) init_from: Option<PathBuf>,
     /// Output directory [default: runs/NAME]
     #[arg(long, value_name = "DIR", help_heading = "Run")]
@@ -84,7 +84,7 @@ pub(crate) struct TrainFlags {
     #[arg(long, value_name = "N", help_heading = "Run")]
     pub(crate) restarts: Option<u32>,
     /// How long each process tries to reach the coordinator
-    #[arg(long, alias = "connect-deadline", value_name = "TIME", default_value = "10s",
+    #[arg(long, value_name = "TIME", default_value = "10s",
           value_parser = duration::parse_timeout, help_heading = "Run")]
     pub(crate) connect_timeout: u64,
     /// Serve a live dashboard while the run lasts

@@ -23,33 +23,6 @@ fn the_main_help_lists_each_visible_command_once() {
 }
 
 #[test]
-fn old_names_are_hidden_aliases_of_the_standard_ones() {
-    let help = parse_line("windlass train --help").unwrap_err();
-    for (old, new, value) in [
-        ("rate", "lr", "0.5"),
-        ("passes", "epochs", "2"),
-        ("batch", "batch-size", "8"),
-        ("local-rate", "local-lr", "0.5"),
-        ("local-rate-decay", "local-lr-decay", "0.5"),
-        ("local-passes", "local-epochs", "2"),
-        ("warm-up", "warmup", "0.5"),
-        ("every", "sync-every", "5"),
-        ("from", "init-from", "run"),
-        ("dropout", "client-dropout", "0.5"),
-        ("weights", "client-weighting", "uniform"),
-        ("staleness-rate", "staleness-scaling", "inverse"),
-        ("join-deadline", "join-timeout", "15"),
-        ("rejoin-deadline", "rejoin-timeout", "15"),
-        ("stall-deadline", "stall-timeout", "15"),
-        ("connect-deadline", "connect-timeout", "15"),
-    ] {
-        let (_, given) = parse_line(&format!("windlass train --{old} {value}")).unwrap();
-        assert_eq!(given.value(new), Some(value), "--{old}");
-        assert!(help.contains(&format!("--{new} <")) && !help.contains(&format!("--{old} ")), "--{old}");
-    }
-}
-
-#[test]
 fn short_help_fits_in_50_lines_and_ends_with_examples() {
     for name in ["train", "join", "compare", "flower", "plan", "bench machine"] {
         let line = format!("windlass {name} -h");

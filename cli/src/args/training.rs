@@ -80,7 +80,7 @@ pub(crate) struct ModeFlags {
     ///
     /// For a push with staleness t, inverse divides the learning rate by max(1, t). polynomial:E multiplies it
     /// by (1 + t)^-E, where E defaults to 0.5. hinge:A:B divides it by A (t - B) + 1 once t exceeds B.
-    #[arg(long, alias = "staleness-rate", value_name = "RULE")]
+    #[arg(long, value_name = "RULE")]
     pub(crate) staleness_scaling: Option<StalenessScaling>,
     /// Strength of delay compensation (DC-ASGD) in async and ssp [default: none]
     ///
@@ -99,7 +99,7 @@ pub(crate) struct ModeFlags {
     ///
     /// Workers push the change in their parameters, and the servers apply it with --optimizer and --lr as the
     /// outer optimizer. In federated modes, the default is one epoch.
-    #[arg(long, alias = "every", value_name = "STEPS|TIME", value_parser = values::sync_interval)]
+    #[arg(long, value_name = "STEPS|TIME", value_parser = values::sync_interval)]
     pub(crate) sync_every: Option<Cadence>,
 }
 
@@ -145,13 +145,13 @@ pub(crate) struct ClusterFlags {
     /// How long to wait for all servers and workers at the start
     ///
     /// The time in which a script loads its model and data counts toward --stall-timeout instead.
-    #[arg(long, alias = "join-deadline", value_name = "TIME", default_value = "60s",
+    #[arg(long, value_name = "TIME", default_value = "60s",
           value_parser = duration::parse_timeout)]
     pub(crate) join_timeout: u64,
     /// How long to wait for a lost worker to return
     ///
     /// With elastic membership, how long to wait for any worker once none is left.
-    #[arg(long, alias = "rejoin-deadline", value_name = "TIME", default_value = "30s",
+    #[arg(long, value_name = "TIME", default_value = "30s",
           value_parser = duration::parse_timeout)]
     pub(crate) rejoin_timeout: u64,
     /// Time without a heartbeat after which a worker counts as unresponsive
@@ -160,7 +160,7 @@ pub(crate) struct ClusterFlags {
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = duration::parse_timeout)]
     pub(crate) lease: u64,
     /// How long a worker may block the others without completing a step, or while it loads its data
-    #[arg(long, alias = "stall-deadline", value_name = "TIME", default_value = "10min",
+    #[arg(long, value_name = "TIME", default_value = "10min",
           value_parser = duration::parse_timeout)]
     pub(crate) stall_timeout: u64,
 }
@@ -180,12 +180,12 @@ pub(crate) struct OptimizationFlags {
     /// Number of epochs; may be fractional [default: 8, or more for a small table]
     ///
     /// An epoch is as many examples as the training set has, counted over all workers.
-    #[arg(long, alias = "passes", allow_negative_numbers = true, value_name = "N")]
+    #[arg(long, allow_negative_numbers = true, value_name = "N")]
     pub(crate) epochs: Option<f64>,
     /// Batch size per worker [default: 64; federated: 10]
     ///
     /// In federated modes, inf uses all of a client's examples in each step.
-    #[arg(long, alias = "batch", value_name = "N")]
+    #[arg(long, value_name = "N")]
     pub(crate) batch_size: Option<OrInf<u32>>,
     /// Learning rate [default: by optimizer and mode]
     ///
@@ -197,7 +197,7 @@ pub(crate) struct OptimizationFlags {
     /// fedbuff. In fedasync it is the mixing weight, with a default of 0.6.
     ///
     /// A script sets its own learning rate. This flag then only applies with --sync-every or in federated modes.
-    #[arg(long, aliases = ["rate", "learning-rate"], allow_negative_numbers = true, value_name = "LR")]
+    #[arg(long, allow_negative_numbers = true, value_name = "LR")]
     pub(crate) lr: Option<LearningRate>,
     /// sgd, momentum, adam, adamw, ...
     ///
@@ -217,7 +217,7 @@ pub(crate) struct OptimizationFlags {
     #[arg(long, value_name = "SHAPE")]
     pub(crate) schedule: Option<ScheduleShape>,
     /// Fraction of the run over which the learning rate rises to its peak [default: 0.03; federated: 0]
-    #[arg(long, alias = "warm-up", allow_negative_numbers = true, value_name = "FRACTION")]
+    #[arg(long, allow_negative_numbers = true, value_name = "FRACTION")]
     pub(crate) warmup: Option<f64>,
     /// Random seed [default: 1; for a script, random except in `compare` and `serve`]
     #[arg(long, value_name = "N", default_value_t = 1, hide_default_value = true)]

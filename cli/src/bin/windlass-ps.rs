@@ -71,7 +71,7 @@ struct Flags {
     #[arg(long, value_name = "FILE:NAME", requires = "plan")]
     aggregate: Option<RuleSource>,
     /// How long to try to reach the coordinator
-    #[arg(long, alias = "connect-deadline", value_name = "TIME", default_value = "10s", value_parser = duration::parse_timeout)]
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = duration::parse_timeout)]
     connect_timeout: u64,
     /// Threads for updating large slices (2^20 parameters or more)
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=64))]

@@ -38,7 +38,7 @@ struct Flags {
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
     /// How long to try to reach the coordinator and each server
-    #[arg(long, alias = "connect-deadline", value_name = "TIME", default_value = "10s", value_parser = duration::parse_timeout)]
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = duration::parse_timeout)]
     connect_timeout: u64,
     /// Exit when standard input closes, for example because the parent process has died
     #[arg(long)]

@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::sync::Arc;
 
 use windlass_common::exit::Exit;
+use windlass_common::problem::Problem;
 
 use crate::args::{Given, HostFlags, Vary};
 use crate::error::{Failure, Outcome};
@@ -26,7 +27,7 @@ pub(super) async fn run(
         return command(Some(Arc::clone(&cluster))).await.map_err(|failure| match failure.exit {
             // These are about the files and the system of this host.
             Exit::Input | Exit::System => {
-                Failure { error: anyhow::anyhow!("{}: {}", cluster.own_name(), failure.message()), ..failure }
+                Failure { problem: Problem::new(format!("{}: {failure}", cluster.own_name())), ..failure }
             }
             _ => failure,
         });

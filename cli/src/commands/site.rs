@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use windlass_common::exit::Exit;
+use windlass_common::problem::Problem;
 use windlass_study::{Invitation, Kind, Member, Stage, Via, check_route};
 
 use crate::args::SiteFlags;
@@ -47,7 +48,7 @@ async fn check(invitation: &Invitation, directory: &Path, flags: &SiteFlags) -> 
         let outcome = match result {
             Ok(found) if found.is_empty() => "ok".to_owned(),
             Ok(found) => format!("ok ({found})"),
-            Err(reason) => format!("failed: {}", split_hint(reason).0),
+            Err(reason) => format!("failed: {}", Problem::new(reason).message),
         };
         print(&format!("{name:<16} {outcome}\n"))?;
     }
@@ -58,9 +59,9 @@ async fn check(invitation: &Invitation, directory: &Path, flags: &SiteFlags) -> 
         return print(&format!("{} can reach {address} {how}\n", invitation.name));
     }
     let failed = stages.last().map_or("", |stage| stage.name);
-    let own_hint = stages.last().and_then(|stage| split_hint(stage.result.as_ref().err()?).1);
+    let own_hint = stages.last().and_then(|stage| Problem::new(stage.result.as_ref().err()?).hints.pop());
     let hint = match failed {
-        _ if let Some(hint) = own_hint => hint,
+        _ if let Some(hint) = &own_hint => hint,
         "name resolution" => {
             "check the host name with the organizer, or set HTTPS_PROXY if a proxy resolves names"
         }
@@ -74,8 +75,4 @@ async fn check(invitation: &Invitation, directory: &Path, flags: &SiteFlags) -> 
     };
     Err(Failure::new(Exit::Network, format!("cannot connect to {address}: the {failed} stage failed"))
         .with_hint(hint))
-}
-
-fn split_hint(message: &str) -> (&str, Option<&str>) {
-    message.split_once("; hint: ").map_or((message, None), |(problem, hint)| (problem, Some(hint)))
 }

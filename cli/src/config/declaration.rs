@@ -10,7 +10,6 @@ use super::rules::RULES;
 use super::run_config::RunConfig;
 use crate::args::{HostingFlag, is_listed};
 use crate::error::{Failure, Outcome};
-use crate::ui::remark_once;
 
 /// The flags that configure the servers' optimizer.
 const OPTIMIZER_FLAGS: [&str; 5] = ["optimizer", "lr", "weight-decay", "schedule", "warmup"];
@@ -47,9 +46,9 @@ impl RunConfig {
                     .with_hint("both set the length of a round, so remove one"));
             }
         }
-        // Released versions accepted the flag, and their runs may have to repeat it to resume.
         if script.share.is_none() && plan.mode.local().is_some() && self.given.has("sync-every") {
-            remark_once("note: `--sync-every` has no effect on train_clients() or a Flower app");
+            return Err(Failure::usage("`--sync-every` cannot be used with train_clients() or a Flower app")
+                .with_hint("the function that trains a client decides the length of a round"));
         }
         let planned = plan.aggregator.rule.as_ref().filter(|rule| rule.is_of_app());
         if script.aggregates.as_ref() != planned.map(|rule| &rule.name) {

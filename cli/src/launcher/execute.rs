@@ -97,8 +97,8 @@ impl PreparedRun {
         };
         if let Err(failure) = result {
             let mut failure = finish::record_failure(failure, plan, &directory, &outcome, measured, &options);
-            failure.hint =
-                next_commands::hint(&failure, &config, plan, &directory, &outcome, &options).or(failure.hint);
+            let next = next_commands::hints(&failure, &config, plan, &directory, &outcome, &options);
+            failure.problem.hints.extend(next);
             return Err(failure);
         }
         let is_script = config.workload.script().is_some();

@@ -13,21 +13,21 @@ use crate::error::Failure;
 use crate::ui::shell;
 
 /// The hint of a run that has failed or was interrupted.
-pub(super) fn hint(
+pub(super) fn hints(
     failure: &Failure,
     config: &RunConfig,
     plan: &Plan,
     directory: &Path,
     outcome: &RunOutcome,
     options: &LaunchOptions,
-) -> Option<String> {
+) -> Vec<String> {
     let resume = resume_hint(failure, config, plan, directory, outcome, options);
     let has_lost_script = config.workload.script().is_some()
         && outcome.restarts.has_lost_process
         && failure.exit == Exit::Run
         && failure.kind.is_none();
     if !has_lost_script || options.is_compared {
-        return resume;
+        return Vec::from_iter(resume);
     }
     let start_over = match (options.node.is_some(), config.is_resumed()) {
         (true, _) => "to start over, run the same command with a new run directory on every node".to_owned(),
@@ -48,7 +48,7 @@ pub(super) fn hint(
             [Some(start_over), resume, Some(restarts)]
         }
     };
-    Some(Vec::from_iter(hints.into_iter().flatten()).join("; hint: "))
+    hints.into_iter().flatten().collect()
 }
 
 /// The command of this process for a new run directory, with the seed of its run.

@@ -102,6 +102,7 @@ impl Timeline {
                 self.ready_us.push(at_us);
                 self.initial_model = self.initial_model.take().or(model);
             }
+            Milestone::Validated { .. } | Milestone::IdenticalBatches => {}
             Milestone::Finished { steps, coupled_steps, overlaps } => {
                 self.overlaps = overlaps;
                 (self.finished_us, self.coupled_steps) = (Some(at_us), (coupled_steps, steps))

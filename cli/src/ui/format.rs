@@ -4,6 +4,7 @@ use ::time::{Duration, UtcDateTime};
 pub(crate) use windlass_report::format::{
     bytes, duration as time, ellipsize, percent, pluralize, table_name, with_commas,
 };
+use windlass_report::layout::{Column, Grid};
 
 /// Formats a rating or its error with four decimals, or in scientific notation if that would lose its digits.
 pub(crate) fn rating(value: f64) -> String {
@@ -16,15 +17,12 @@ pub(crate) fn table<const N: usize>(
     left: usize,
     rows: impl Iterator<Item = [String; N]>,
 ) -> String {
-    let rows = Vec::from_iter([heads.map(String::from)].into_iter().chain(rows));
-    let widths: [usize; N] =
-        std::array::from_fn(|column| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0));
-    let pad = |(column, cell): (usize, &String)| {
-        let width = widths[column];
-        if column < left { format!("{cell:<width$}") } else { format!("{cell:>width$}") }
+    let rows = Vec::from_iter(rows);
+    let column = |at: usize| {
+        let new = if at < left { Column::left } else { Column::right };
+        new(heads[at], 0).of(rows.iter().map(|row| row[at].clone()))
     };
-    let lines = rows.iter().map(|row| Vec::from_iter(row.iter().enumerate().map(pad)).join("  "));
-    lines.map(|line| line.trim_end().to_owned() + "\n").collect()
+    Grid::new((0..N).map(column).collect(), usize::MAX).rows().join("\n") + "\n"
 }
 
 /// Formats microseconds since the Unix epoch as a date and time in UTC.

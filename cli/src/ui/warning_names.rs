@@ -4,16 +4,15 @@
 //! that other crates and scripts need nothing from here. It has at least two words, and never changes. The manual's
 //! tests find it in the source by its brackets, which must end a string literal or precede its `\n`.
 
-use windlass_process::with_hint_lines;
+use windlass_common::problem::Problem;
 
 /// The environment variable with the comma-separated names of the warnings that are not shown.
 pub(crate) const IGNORE_VARIABLE: &str = "WINDLASS_IGNORE_WARNINGS";
 
 /// Puts a name, with its brackets, after the problem in a text that may have a hint.
 pub(crate) fn with_name(text: &str, name: &str) -> String {
-    let text = with_hint_lines(text);
-    let (problem, hint) = split_at_hint(&text);
-    format!("{problem} {name}{hint}")
+    let Problem { message, hints } = Problem::new(text);
+    Problem { message: format!("{message} {name}"), hints }.lines()
 }
 
 /// Whether the user has silenced this warning.
@@ -22,12 +21,9 @@ pub(crate) fn is_ignored(warning: &str) -> bool {
 }
 
 fn is_among(warning: &str, names: &str) -> bool {
-    let name = split_at_hint(warning).0.strip_suffix(']').and_then(|problem| problem.rsplit_once(" ["));
+    let message = Problem::new(warning).message;
+    let name = message.strip_suffix(']').and_then(|problem| problem.rsplit_once(" ["));
     name.is_some_and(|(_, name)| names.split(',').any(|listed| listed.trim() == name))
-}
-
-fn split_at_hint(text: &str) -> (&str, &str) {
-    text.split_at(text.find("\nhint: ").unwrap_or(text.len()))
 }
 
 #[cfg(test)]

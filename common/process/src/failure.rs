@@ -1,11 +1,9 @@
 //! Describes why a program failed, with a message, a hint and an exit code.
-//!
-//! `OrExit` converts any error into a `Failure`. `Failure::render` formats it for a terminal, with each hint
-//! on its own line, while `Display` keeps hints inline for logs.
 
 use std::fmt::{self, Display, Write};
 
 use windlass_common::exit::{Exit, FailureKind};
+use windlass_common::problem::Problem;
 
 use crate::files::open_files_hint;
 use crate::message::sanitize_for_terminal;
@@ -15,14 +13,14 @@ use crate::message::sanitize_for_terminal;
 pub struct Failure {
     /// The exit code.
     pub exit: Exit,
-    /// The problem, with its causes.
+    /// What the user is told.
+    pub problem: Problem,
+    /// The error that caused the failure, for callers that handle some of its types.
     pub error: anyhow::Error,
     /// The category of the failure, if it is one that callers handle specially.
     pub kind: Option<FailureKind>,
     /// Lines of context, such as the end of a log.
     pub details: Vec<String>,
-    /// A suggestion for how the user can fix the problem.
-    pub hint: Option<String>,
 }
 
 impl Failure {
@@ -31,9 +29,15 @@ impl Failure {
         Self::of(exit, anyhow::Error::msg(message.into()))
     }
 
-    /// A failure caused by this error.
+    /// A failure caused by this error. Its message includes each cause that the error does not already quote.
     pub fn of(exit: Exit, error: impl Into<anyhow::Error>) -> Self {
-        Self { exit, error: error.into(), kind: None, details: Vec::new(), hint: None }
+        let error = error.into();
+        let causes = error.chain().map(ToString::to_string);
+        let text = causes
+            .reduce(|text, cause| if text.contains(&cause) { text } else { format!("{text}: {cause}") });
+        let mut problem = Problem::new(text.unwrap_or_default());
+        problem.hints.extend(open_files_hint(&error));
+        Self { exit, problem, error, kind: None, details: Vec::new() }
     }
 
     /// Creates a failure for invalid command-line usage.
@@ -41,10 +45,11 @@ impl Failure {
         Self::new(Exit::Usage, message)
     }
 
-    /// Sets a suggestion for how the user can fix the problem.
+    /// Adds a suggestion for how the user can fix the problem.
     #[must_use]
-    pub fn with_hint(self, hint: impl Into<String>) -> Self {
-        Self { hint: Some(hint.into()), ..self }
+    pub fn with_hint(mut self, hint: impl Into<String>) -> Self {
+        self.problem.hints.push(hint.into());
+        self
     }
 
     /// Sets the kind.
@@ -59,42 +64,27 @@ impl Failure {
         Self { details, ..self }
     }
 
-    /// The error and its causes on one line. A cause that the text already quotes is not repeated.
+    /// What went wrong, without the hints.
     pub fn message(&self) -> String {
-        let mut text = String::new();
-        for cause in self.error.chain().map(ToString::to_string) {
-            if text.is_empty() {
-                text = cause;
-            } else if !text.contains(&cause) {
-                let _ = write!(text, ": {cause}");
-            }
-        }
-        text
+        self.problem.message.clone()
     }
 
     /// The text for standard error: the problem, the details, then the hint.
     pub fn render(&self) -> String {
-        let mut text = format!("error: {}\n", with_hint_lines(&sanitize_for_terminal(&self.message())));
+        let mut text = format!("error: {}\n", sanitize_for_terminal(&self.problem.message));
         for line in &self.details {
             let _ = writeln!(text, "    {line}");
         }
-        for hint in open_files_hint(&self.error).iter().chain(&self.hint) {
-            let _ = writeln!(text, "hint: {}", with_hint_lines(&hint.replace(char::is_control, "\u{fffd}")));
+        for hint in &self.problem.hints {
+            let _ = writeln!(text, "hint: {}", hint.replace(char::is_control, "\u{fffd}"));
         }
         text
     }
 }
 
-/// Moves each hint to a line of its own. Library errors write `problem; hint: remedy`, so that they stay on one
-/// line in logs and JSON files.
-pub fn with_hint_lines(message: &str) -> String {
-    message.replace("; hint: ", "\nhint: ")
-}
-
 impl Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message())?;
-        self.hint.iter().try_for_each(|hint| write!(f, "; hint: {hint}"))
+        self.problem.fmt(f)
     }
 }
 

@@ -27,7 +27,7 @@ use windlass_common::exit::Exit;
 
 pub use clock::unix_us;
 pub use cpu_steal::CpuTicks;
-pub use failure::{Failure, OrExit, with_hint_lines};
+pub use failure::{Failure, OrExit};
 pub use files::raise_open_files_limit;
 pub use listen::listen_address;
 pub use memory::allocator_env_vars;

@@ -35,12 +35,6 @@ impl Codec {
         }
     }
 
-    /// An alias that released programs may use.
-    #[doc(hidden)]
-    pub fn is_for_values_alone(self) -> bool {
-        self.is_stateless()
-    }
-
     /// Encodes a slice without any per-variable state, replacing the contents of `out`.
     ///
     /// # Panics

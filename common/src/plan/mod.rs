@@ -67,17 +67,6 @@ use crate::optimizer::Optimizer;
 use crate::placement::{Placement, PlacementError};
 use crate::schedule::Schedule;
 
-// Compatibility aliases that released programs may use.
-#[doc(hidden)]
-pub use self::{
-    AggregationRule as Aggregate, CADENCE_SECONDS_MAX as EVERY_SECONDS_MAX,
-    COMPENSATED_WORKERS_MAX as COMPENSATED_MAX, CUSTOM_MODEL as OWN_MODEL, Cadence as Every,
-    ClientWeighting as Weights, DecimalSeparator as Decimal, FeatureScale as Scale, LogRetention as LogKeeps,
-    ParseCadenceError as EveryError, RESIDUAL_BYTES_MAX as LEFT_OUT_BYTES_MAX,
-    STALL_TIMEOUT_S as STALL_DEADLINE_S, ShareStrategy as Share, StaleGradientPolicy as Stale,
-    SyncInterval as Interval,
-};
-
 /// The current version of the plan's file format.
 pub const FORMAT: u32 = 13;
 /// The oldest plan format that can be read.
@@ -483,51 +472,6 @@ impl Plan {
             return Err(PlanError::Format { found: format });
         }
         let plan: Self = toml::from_str(text).map_err(unreadable)?;
-        if format < 3 && !plan.data.schema.is_empty() {
-            return Err(PlanError::Text(format!(
-                "a schema requires format 3, but the plan has format {format}"
-            )));
-        }
-        if format < 4 && plan.training.share.is_some() {
-            return Err(PlanError::Text(format!(
-                "a strategy requires format 4, but the plan has format {format}"
-            )));
-        }
-        if format < 5 && plan.data.schema.has_encoded_columns() {
-            return Err(PlanError::Text(format!(
-                "a boolean or categorical column requires format 5, but the plan has format {format}"
-            )));
-        }
-        if format < 8 && !plan.topology.is_default() {
-            return Err(PlanError::Text(format!(
-                "a topology requires format 8, but the plan has format {format}"
-            )));
-        }
-        let Schema { columns, test_path, hashed, .. } = &plan.data.schema;
-        if format < 9
-            && (plan.metric.is_some() || !columns.is_empty() || test_path.is_some() || hashed.is_some())
-        {
-            return Err(PlanError::Text(format!(
-                "a metric, a test file, column positions and hashed features require format 9, but the plan has \
-                 format {format}"
-            )));
-        }
-        if format < 13 && hashed.as_ref().is_some_and(|hashed| hashed.factors.is_some()) {
-            return Err(PlanError::Text(format!(
-                "saving the factors of fm requires format 13, but the plan has format {format}"
-            )));
-        }
-        let links = &plan.heterogeneity;
-        if format < 7 && (links.link_latency.is_some() || links.server_link_rate.is_some()) {
-            return Err(PlanError::Text(format!(
-                "a link latency or a server link rate requires format 7, but the plan has format {format}"
-            )));
-        }
-        if format < 6 && plan.ratings().is_some_and(|ratings| ratings.row_penalty != 0.0) {
-            return Err(PlanError::Text(format!(
-                "a row penalty requires format 6, but the plan has format {format}"
-            )));
-        }
         plan.check()?;
         Ok(plan)
     }
@@ -699,12 +643,6 @@ impl Plan {
             _ => false,
         };
         self.cluster.membership == Membership::Fixed && self.study.is_none() && !has_spares
-    }
-
-    /// An alias that released programs may use.
-    #[doc(hidden)]
-    pub fn goes_on_without_workers(&self) -> bool {
-        self.tolerates_lost_workers()
     }
 
     /// Whether the workers are independent sites: each has its own clients, and a round does not need them all. A site

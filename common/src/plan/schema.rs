@@ -168,37 +168,6 @@ impl Schema {
         inputs.enumerate().filter_map(|(input, is_indicator)| is_indicator.then_some(input)).collect()
     }
 
-    /// Recomputes the scale from the pooled statistics of all data owners.
-    ///
-    /// Each owner supplies its number of examples and, for each feature, the sum and the sum of squares of
-    /// the differences from the current mean. If there are no examples, the scale is unchanged.
-    ///
-    /// This is part of the released API. Runs use [`Moments`](crate::wire::Moments), which is more precise.
-    pub fn pool(&mut self, owners: impl IntoIterator<Item = (u64, Vec<f64>, Vec<f64>)>) {
-        self.to_be_pooled = false;
-        let indicators = self.indicators();
-        let Some(scale) = &mut self.scale else { return };
-        let FeatureScale { means, deviations } = scale;
-        let (mut total_examples, mut totals) = (0.0, vec![(0.0, 0.0); means.len()]);
-        for (examples, sums, squares) in owners {
-            if sums.len() == means.len() && squares.len() == means.len() {
-                total_examples += examples as f64;
-                for ((total, sum), square) in totals.iter_mut().zip(sums).zip(squares) {
-                    (total.0, total.1) = (total.0 + sum, total.1 + square);
-                }
-            }
-        }
-        if total_examples == 0.0 {
-            return;
-        }
-        for ((mean, deviation), (sum, squares)) in means.iter_mut().zip(deviations).zip(totals) {
-            let shift = sum / total_examples;
-            *mean = (f64::from(*mean) + shift) as f32;
-            *deviation = libm::sqrt((squares / total_examples - shift * shift).max(0.0)) as f32;
-        }
-        scale.exempt(&indicators);
-    }
-
     /// Folds the feature scale into the trained parameters, so that the saved model accepts unscaled
     /// features. `values` is the flat buffer of all variables.
     pub fn finish(&self, variables: &[Variable], values: &mut [f32]) {
@@ -400,19 +369,6 @@ mod tests {
         schema.begin(&variables, &mut folded);
         let back = outputs(&folded, &scaled);
         assert!(expected.iter().zip(back).all(|(a, b)| (a - b).abs() < 1e-4), "{expected:?} {back:?}");
-    }
-
-    #[test]
-    fn pooling_combines_the_statistics_of_all_owners() {
-        let scale = FeatureScale { means: vec![10.0], deviations: vec![9.0] };
-        let mut schema = Schema { scale: Some(scale), to_be_pooled: true, ..Schema::default() };
-        // The first owner has the examples 8 and 12, the second has 14 and 18, and the third cannot read its
-        // data.
-        let owners = [(2, vec![0.0], vec![8.0]), (2, vec![12.0], vec![80.0]), (0, vec![], vec![])];
-        schema.pool(owners);
-        let FeatureScale { means, deviations } = schema.scale.unwrap();
-        assert_eq!((means[0], schema.to_be_pooled), (13.0, false));
-        assert!((deviations[0] - 13.0_f32.sqrt()).abs() < 1e-6, "{deviations:?}");
     }
 
     #[test]

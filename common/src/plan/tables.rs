@@ -6,9 +6,6 @@ use super::{Codecs, KEEP_ALL, Mode, Model, Plan, PlanError};
 use crate::embedding::{TABLES_MAX, TableSpec};
 use crate::wire::{PUSH_ROW_BYTES_MAX, STEP_ROW_BYTES_MAX};
 
-/// The first plan format that supports embedding tables.
-const TABLES_FORMAT: u32 = 5;
-
 impl Model {
     /// As [`first_difference`](Self::first_difference), for embedding tables.
     pub fn first_table_difference(&self, others: &[TableSpec]) -> Option<(String, String)> {
@@ -43,12 +40,6 @@ impl Plan {
         let tables = &self.model.tables;
         let Some(first) = tables.first() else { return Ok(()) };
         let invalid = |name: &str, problem: String| PlanError::Table { name: name.to_owned(), problem };
-        if self.format < TABLES_FORMAT {
-            return Err(invalid(
-                &first.name,
-                format!("requires format {TABLES_FORMAT}, but the plan has format {}", self.format),
-            ));
-        }
         if tables.len() > TABLES_MAX {
             let hint =
                 format!("use at most {TABLES_MAX}. Features can share a table if their ids are distinct");

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// A point that a worker's script has reached.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 #[serde(tag = "reached", rename_all = "lowercase")]
 pub enum Milestone {
@@ -17,6 +17,13 @@ pub enum Milestone {
     /// script's own collectives, which its mode did not require. `overlaps` is whether it has computed while its
     /// gradients or updates were sent, which earlier versions did not record.
     Finished { steps: u64, coupled_steps: u64, overlaps: Option<bool> },
+    /// The worker's Trainer, Lightning or Keras has evaluated the model on its validation data, after `step` steps or
+    /// rounds. The metrics are means over `examples`, and `None` if they are not finite. Every worker reports every
+    /// validation. One whose metrics already cover the examples of all workers is `pooled`.
+    Validated { step: u64, examples: u64, pooled: bool, metrics: Vec<(String, Option<f64>)> },
+    /// All workers have turned out to train on the same examples.
+    #[serde(rename = "identical batches")]
+    IdenticalBatches,
 }
 
 /// The trainable parameters that a script starts with.

@@ -54,7 +54,7 @@ def _aborting_on_error(run: Client) -> Iterator[None]:
         if is_site_error or isinstance(error, (Diverged, Refused)):
             # Another worker may already have ended the run.
             with contextlib.suppress(RunEnded):
-                run.abort(str(error).replace("\nhint: ", "; hint: "), diverged=isinstance(error, Diverged))
+                run.abort(str(error), diverged=isinstance(error, Diverged))
         raise
 
 

@@ -149,7 +149,7 @@ class Connection:
         self.has_left, self.is_skipping = True, False
         with contextlib.suppress(WindlassError):  # The run may have ended already.
             # Between processes, a hint stays on the line of its error.
-            self.client.abort(reason.replace("\nhint: ", "; hint: "), diverged, cannot_overlap)
+            self.client.abort(reason, diverged, cannot_overlap)
 
     def leave(self) -> None:
         """Waits until all workers are done, and leaves the run."""

@@ -9,10 +9,10 @@ use super::legend::{LegendEntry, dash, line_entry, marker, series_color, swatch_
 use super::plot::{Plot, YAxis};
 use crate::data::{Comparison, Cost, LearningCurvePoint, Outcome};
 use crate::format::{byte_tick, compact_number, count_tick};
+use crate::layout::wrap;
 use crate::metric::{axis_name, describe_target, format_metric, metric_label, plotted};
 use crate::series::{Series, missing_rows_note};
 use crate::statistics::mean_curve;
-use crate::table::wrap_text;
 
 /// The cost on the horizontal axis of a learning curve.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -310,7 +310,7 @@ fn draw_reference_lines(Plot { x, y, body }: &mut Plot, canvas: &Canvas, compari
         }
         let words = match canvas.is_narrow {
             true => vec![format!("{}{letter}", arrow.trim_end())],
-            false => wrap_text(&format!("{arrow}{name}"), 19),
+            false => wrap(&format!("{arrow}{name}"), 19, ""),
         };
         labels.push((at, at, class, words));
     };

@@ -141,8 +141,7 @@ fn rounds(plan: &Plan, data: &PartitionedDataset, log: &[Value]) -> Vec<f32> {
             let mut push = vec![0.0; model.parameters.len()];
             let values = &model.parameters;
             let key = (plan.seed, client, round);
-            let done = training.train(&mut *network, data, key, &work, values, &mut push, &mut emulation);
-            done.expect("no step time is emulated here");
+            training.train(&mut *network, data, key, &work, values, &mut push, &mut emulation);
             pushes.push((data.of(client).len() as u32, push));
         }
         if pushes.is_empty() {

@@ -24,8 +24,6 @@ fn older_plans_keep_their_format_and_have_no_strategy() {
         let plan = Plan::parse(text).unwrap();
         assert_eq!((plan.format, plan.training.share), (format, None));
     }
-    let error = Plan::parse(&with_share(3, ShareStrategy::Updates).to_text()).unwrap_err();
-    assert!(error.to_string().contains("requires format 4"), "{error}");
 }
 
 #[test]
@@ -59,7 +57,7 @@ fn averaging_names_the_flag_that_rules_it_out() {
 }
 
 #[test]
-fn encoded_columns_require_format_5_and_must_be_consistent() {
+fn encoded_columns_must_be_consistent() {
     let parse = |format, boolean: &str, categories: &[&str]| {
         let mut plan = Plan { format, ..Plan::parse(FORMAT_3).unwrap() };
         let schema = &mut plan.data.schema;
@@ -69,7 +67,6 @@ fn encoded_columns_require_format_5_and_must_be_consistent() {
         Plan::parse(&plan.to_text()).map(|parsed| assert_eq!(parsed, plan)).map_err(|error| error.to_string())
     };
     parse(5, "member", &["", "red"]).unwrap();
-    assert!(parse(4, "member", &["red"]).unwrap_err().contains("requires format 5"));
     assert!(parse(5, "member", &[]).unwrap_err().contains("each category once"));
     assert!(parse(5, "member", &["red", "red"]).unwrap_err().contains("each category once"));
     assert!(parse(5, "color", &["red"]).unwrap_err().contains("only one type"));
@@ -86,40 +83,11 @@ fn ratings_before_format_6_have_no_row_penalty() {
     let penalty = |text: &str| Plan::parse(text).map(|plan| plan.ratings().unwrap().row_penalty);
     assert!(!text(5, 0.0).contains("row_penalty"));
     assert_eq!((penalty(&text(5, 0.0)).unwrap(), penalty(&text(6, 5.0)).unwrap()), (0.0, 5.0));
-    assert!(penalty(&text(5, 5.0)).unwrap_err().to_string().contains("requires format 6"));
     assert!(penalty(&text(6, -1.0)).unwrap_err().to_string().contains("--row-penalty"));
 }
 
 #[test]
-fn an_fm_saves_its_factors_only_from_format_13_on() {
-    let released = include_str!("../../released/f2d4cbfb/runs/fm/plan.toml");
-    let parse = |format, factors| {
-        let mut plan = Plan { format, ..Plan::parse(released).unwrap() };
-        plan.data.schema.hashed.as_mut().unwrap().factors = factors;
-        Plan::parse(&plan.to_text()).map(|parsed| assert_eq!(parsed, plan)).map_err(|error| error.to_string())
-    };
-    let factors = Some(windlass_common::embedding::Factors(2));
-    parse(12, None).unwrap();
-    parse(13, factors).unwrap();
-    assert!(parse(12, factors).unwrap_err().contains("requires format 13"));
-}
-
-#[test]
-fn link_latency_and_server_bandwidth_require_format_7() {
-    let parse = |format, latency: Option<&str>, rate: Option<&str>| {
-        let mut plan = Plan { format, ..Plan::parse(FORMAT_3).unwrap() };
-        plan.heterogeneity.link_latency = latency.map(|text| text.parse().unwrap());
-        plan.heterogeneity.server_link_rate = rate.map(|text| text.parse().unwrap());
-        Plan::parse(&plan.to_text()).map(|parsed| assert_eq!(parsed, plan)).map_err(|error| error.to_string())
-    };
-    parse(6, None, None).unwrap();
-    parse(7, Some("40ms"), Some("20mbit")).unwrap();
-    assert!(parse(6, Some("40ms"), None).unwrap_err().contains("requires format 7"));
-    assert!(parse(6, None, Some("20mbit")).unwrap_err().contains("requires format 7"));
-}
-
-#[test]
-fn a_topology_requires_format_8_and_one_node_for_each_worker() {
+fn a_topology_requires_one_node_for_each_worker() {
     let parse = |format, nodes: &[u32]| {
         let mut plan = Plan { format, ..Config::new(1, Mode::Sync { backup: 0 }, 3, 100).plan() };
         plan.topology.nodes = nodes.to_vec();
@@ -127,7 +95,6 @@ fn a_topology_requires_format_8_and_one_node_for_each_worker() {
     };
     parse(7, &[]).unwrap();
     parse(8, &[0, 1, 0]).unwrap();
-    assert!(parse(7, &[0, 1, 0]).unwrap_err().contains("requires format 8"));
     for nodes in [&[0, 1][..], &[1, 0, 0], &[0, 2, 1], &[0, 0, u32::MAX]] {
         assert!(parse(8, nodes).unwrap_err().contains("topology.nodes"), "{nodes:?}");
     }
@@ -171,7 +138,6 @@ fn embedding_tables_name_the_setting_that_rules_them_out() {
     assert_tables_rejected("--push-codec", |plan| plan.codecs.push = "int8".parse().unwrap());
     assert_tables_rejected("--pull-codec", |plan| plan.codecs.pull = "bf16".parse().unwrap());
     assert_tables_rejected("--keep all", |plan| plan.checkpoints.keep = KEEP_ALL);
-    assert_tables_rejected("requires format 5", |plan| plan.format = 4);
 }
 
 #[test]

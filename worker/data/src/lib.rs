@@ -76,14 +76,6 @@ pub use scaling::Scaling;
 pub use site::SiteDataOptions;
 pub use stream::ExampleStream;
 
-// Earlier names, which released programs may use.
-#[doc(hidden)]
-pub use self::{
-    BatchBuffer as Gathered, DataNames as Names, PartitionedDataset as Owned, check_input_shape as check_fit,
-    evaluate_model as score, load_for_plan as load_for, load_test_examples as test_examples,
-    load_unlabeled as unlabelled, partition_for_plan as dealt, partition_for_worker as owned,
-};
-
 /// The maximum number of examples in the training or test set. Example indices have 32 bits.
 pub const EXAMPLES_MAX: u64 = u32::MAX as u64;
 /// The maximum number of features per example.
@@ -437,8 +429,9 @@ fn load_images(directory: &Path, columns: ColumnOptions<'_>) -> Result<Data, Dat
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use windlass_models as models;
+
+    use super::*;
 
     const MNIST: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../data/mnist");
 

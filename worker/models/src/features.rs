@@ -32,12 +32,6 @@ impl Features<'_> {
         }
     }
 
-    /// An alias that released programs may use.
-    #[doc(hidden)]
-    pub fn of_each(&self) -> usize {
-        self.feature_count()
-    }
-
     /// Reborrows the features with a shorter lifetime.
     pub(super) fn reborrow(&self) -> Features<'_> {
         match self {

@@ -47,13 +47,6 @@ pub use registry::{ModelError, by_name};
 pub use sparse_batch::SparseBatch;
 pub use threads::{Threaded, with_threads};
 
-// Earlier names, which released programs may use.
-#[doc(hidden)]
-pub use self::{
-    EvalMetrics as Score, FlatBuffers as Whole, InputShape as Input, LayerHooks as Passes,
-    normalize_pixels as scale,
-};
-
 /// The interface between a model and the training loop.
 pub trait Model: Send + fmt::Debug {
     /// The variables, in the order in which the flat buffers hold them.

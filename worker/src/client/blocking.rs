@@ -247,12 +247,6 @@ impl BlockingClient {
         &self.assigned
     }
 
-    /// A deprecated alias of [`assigned`](Self::assigned).
-    #[deprecated(note = "renamed to `assigned`")]
-    pub fn hosted(&self) -> &Arc<[ClientId]> {
-        self.assigned()
-    }
-
     /// The result of [`Client::clients`] as of the last request.
     pub fn clients(&self) -> &[ClientId] {
         &self.clients

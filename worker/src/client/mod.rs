@@ -64,9 +64,6 @@ use windlass_transport::{
     CongestionControl, Connection, ConnectionStats, Endpoint, Identity, IdentityError, LanePolicy, Limits,
     Pool, Role,
 };
-/// A compatibility alias of [`PushResult`].
-#[doc(hidden)]
-pub use windlass_worker_core::PushResult as Taken;
 use windlass_worker_core::{AckPolicy, Encoder, Event, Worker};
 pub use windlass_worker_core::{PushResult, Work};
 
@@ -100,13 +97,6 @@ use crate::client::streamed_push::{OutgoingPush, StreamedPush};
 use crate::client::streaming::{GradientChunk, ParameterSender};
 use crate::client::timeouts::REJOINS_MAX;
 use crate::client::timing::ClientTiming;
-
-// Earlier names, which released programs may use.
-#[doc(hidden)]
-pub use self::{
-    CLOSE_TIMEOUT as FAREWELL, IDLE_TIMEOUT as SILENCE_MAX, LEAVE_TIMEOUT as LEAVE_WITHIN,
-    STATUS_TIMEOUT as STATUS_SILENCE_MAX, Timeouts as Patience,
-};
 
 /// The capacity of the pool of free buffers for streamed parameters and gradients, as a multiple of the
 /// model's size in bytes.
@@ -380,12 +370,6 @@ impl Client {
         let AssignedClients { membership, clients } = self.session.assigned.borrow_and_update().clone();
         self.session.envelope.membership = membership;
         clients
-    }
-
-    /// A deprecated alias of [`assigned`](Self::assigned).
-    #[deprecated(note = "renamed to `assigned`")]
-    pub fn hosted(&mut self) -> Arc<[ClientId]> {
-        self.assigned()
     }
 
     /// The clients that this worker should train in the current federated round, starting from the last

@@ -74,24 +74,12 @@ impl Timeline {
         self.0.lock().thread = ThreadState::Overlapping;
     }
 
-    /// An alias that released programs may use.
-    #[doc(hidden)]
-    pub fn goes_behind(&self) {
-        self.start_overlap();
-    }
-
     /// Records that the worker starts waiting for a background exchange. Does nothing if the exchange has
     /// already ended.
     pub fn end_overlap(&self, now: Instant) {
         if let thread @ ThreadState::Overlapping = &mut self.0.lock().thread {
             *thread = ThreadState::WaitingSince(now);
         }
-    }
-
-    /// An alias that released programs may use.
-    #[doc(hidden)]
-    pub fn catches_up(&self, now: Instant) {
-        self.end_overlap(now);
     }
 
     /// Records that the worker has waited for a call of a process group, which ran on another thread.

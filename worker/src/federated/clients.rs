@@ -1,9 +1,8 @@
 //! Defines what the federated loops need from a model and its data.
 
-use windlass_common::exit::Exit;
 use windlass_common::ids::ClientId;
 use windlass_common::plan::LocalWork;
-use windlass_process::{Failure, OrExit};
+use windlass_process::Failure;
 
 use super::{LocalTraining, LocalTrainingStats};
 use crate::data::PartitionedDataset;
@@ -47,8 +46,6 @@ impl ClientTrainer for DenseClients {
         push: &mut [f32],
         emulation: &mut Emulation,
     ) -> Result<LocalTrainingStats, Failure> {
-        self.training
-            .train(&mut *self.model, &self.data, key, work, start, push, emulation)
-            .or_exit(Exit::Run)
+        Ok(self.training.train(&mut *self.model, &self.data, key, work, start, push, emulation))
     }
 }

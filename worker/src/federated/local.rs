@@ -6,7 +6,7 @@ use windlass_common::plan::LocalWork;
 use windlass_common::rng::{Rng, RngPurpose};
 
 use crate::data::{BatchBuffer, PartitionedDataset};
-use crate::emulation::{Emulation, StepTimeError};
+use crate::emulation::Emulation;
 use crate::models::Model;
 
 /// Statistics of one client's local training in one round.
@@ -47,9 +47,6 @@ impl LocalTraining {
     /// v = momentum * v + g, where v = 0 at the start of the round
     /// w = w - learning_rate * v
     /// ```
-    ///
-    /// # Errors
-    /// Never. The `Result` exists because custom workers depend on this signature.
     #[allow(clippy::too_many_arguments, reason = "each is one thing that the result depends on")]
     pub fn train(
         &mut self,
@@ -60,7 +57,7 @@ impl LocalTraining {
         start: &[f32],
         push: &mut [f32],
         emulation: &mut Emulation,
-    ) -> Result<LocalTrainingStats, StepTimeError> {
+    ) -> LocalTrainingStats {
         let examples = data.of(client);
         let batch = work.batch.map_or(examples.len(), |b| (b as usize).min(examples.len()));
         let epochs = local_epochs(work, seed, client, round);
@@ -106,7 +103,7 @@ impl LocalTraining {
             *push = start - end;
         }
         stats.loss = (loss_sum / stats.work as f64) as f32;
-        Ok(stats)
+        stats
     }
 }
 
@@ -219,7 +216,7 @@ mod tests {
             &mut push,
             &mut Emulation::none(),
         );
-        (stats.unwrap(), push)
+        (stats, push)
     }
 
     const WORK: LocalWork = LocalWork {

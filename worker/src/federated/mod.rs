@@ -35,10 +35,6 @@ use crate::emulation::Emulation;
 use crate::progress::Progress;
 use crate::training::{client_failure, divergence_failure};
 
-// Aliases for backward compatibility.
-#[doc(hidden)]
-pub use self::{LocalTrainingStats as Done, straggler_epochs as straggles};
-
 /// The state of a worker that trains clients.
 struct FederatedTrainer<'a, T> {
     /// This worker's connection to the run, as opposed to a federated client that it trains.

@@ -141,7 +141,7 @@ fn a_location_with_several_runs_is_ambiguous() {
     assert_eq!(table(&open(shared).unwrap()).unwrap(), text);
     fs::rename(Run::new(&[2]).directory.path().join(CHECKPOINTS_DIRECTORY), place.path().join("second"))
         .unwrap();
-    let hint = open(shared).unwrap_err().hint.unwrap();
+    let hint = open(shared).unwrap_err().problem.hints.concat();
     assert!(hint.contains("/first, ") && hint.ends_with("/second"), "{hint}");
 }
 

@@ -5,9 +5,10 @@ use std::collections::BTreeSet;
 use windlass_common::ids::{Lineage, ShardId, WorkerId};
 use windlass_common::plan::{CUSTOM_MODEL, Goal, Plan};
 use windlass_common::wire::{BlockedPull, Phase, ShardStatus, Status, WaitReason, WorkerState, WorkerStatus};
+use windlass_report::layout::{Column, wrap};
 
 use super::sites::site_table;
-use super::table::{Column, Line, Severity, table, wrap};
+use super::table::{Line, Severity, table};
 use crate::ui::format::{bytes, ellipsize, percent, pluralize, table_name, time, with_commas};
 use crate::ui::pace::Pace;
 use crate::ui::progress::{latest_checkpoint, latest_validation};
@@ -150,9 +151,10 @@ fn header(status: &Status, plan: &Plan, pace: &Pace, width: usize) -> Vec<Line> 
 /// Problems and advice, in at most `lines_max` lines.
 fn footer(status: &Status, width: usize, lines_max: usize) -> Vec<Line> {
     let severity = if status.phase == Phase::Failed { Severity::Error } else { Severity::Warning };
-    let highlighted =
-        |text: &str| wrap(text, width).into_iter().map(|text| Line { text, severity }).collect::<Vec<_>>();
-    let plain = |text: &str| wrap(text, width).into_iter().map(Line::plain).collect::<Vec<_>>();
+    let highlighted = |text: &str| {
+        wrap(text, width, "  ").into_iter().map(|text| Line { text, severity }).collect::<Vec<_>>()
+    };
+    let plain = |text: &str| wrap(text, width, "  ").into_iter().map(Line::plain).collect::<Vec<_>>();
     let mut lines: Vec<Line> = match status.phase {
         Phase::Failed => highlighted(&format!("The run failed: {}", status.waiting)),
         Phase::Done => plain("The run completed."),
@@ -226,27 +228,21 @@ impl Section {
         let round_trip = |us: u64| format!("{:.1} ms", us as f64 / 1e3);
         let packet_loss = |fraction: f32| format!("{:.2}%", 100.0 * fraction);
         let columns = vec![
-            Column::right("WORKER", 0, all().map(|w| w.worker.0.to_string())),
-            Column::left("STATE", 0, all().map(|w| w.state.to_string())),
-            Column::right("CLOCK", 1, all().map(|w| with_commas(w.clock.0))),
-            Column::right("STEP", 5, all().map(|w| with_commas(w.step.0))),
-            Column::right("LAST SEEN", 1, all().map(|w| w.silent_us.map_or("-".into(), elapsed))),
-            Column::right(
-                "STALENESS",
-                2,
-                all().map(|w| w.staleness.map_or("-".into(), |s| format!("{s:.1}"))),
-            ),
-            Column::right("SENT", 3, all().map(|w| bytes(w.bytes_up as f64))),
-            Column::right("RECEIVED", 3, all().map(|w| bytes(w.bytes_down as f64))),
-            Column::right("RTT", 3, all().map(|w| w.round_trip_us.map_or_else(String::new, round_trip))),
-            Column::right("LOST", 3, all().map(|w| w.packet_loss.map_or_else(String::new, packet_loss))),
-            Column::right(
-                "CLIENTS",
-                6,
-                all().map(|w| if has_clients { w.clients.to_string() } else { String::new() }),
-            ),
-            Column::right("INCARNATION", 7, all().map(|w| w.incarnation.0.to_string())),
-            Column::left("", 4, all().map(|w| note(w))),
+            Column::right("WORKER", 0).of(all().map(|w| w.worker.0.to_string())),
+            Column::left("STATE", 0).of(all().map(|w| w.state.to_string())),
+            Column::right("CLOCK", 1).of(all().map(|w| with_commas(w.clock.0))),
+            Column::right("STEP", 5).of(all().map(|w| with_commas(w.step.0))),
+            Column::right("LAST SEEN", 1).of(all().map(|w| w.silent_us.map_or("-".into(), elapsed))),
+            Column::right("STALENESS", 2)
+                .of(all().map(|w| w.staleness.map_or("-".into(), |s| format!("{s:.1}")))),
+            Column::right("SENT", 3).of(all().map(|w| bytes(w.bytes_up as f64))),
+            Column::right("RECEIVED", 3).of(all().map(|w| bytes(w.bytes_down as f64))),
+            Column::right("RTT", 3).of(all().map(|w| w.round_trip_us.map_or_else(String::new, round_trip))),
+            Column::right("LOST", 3).of(all().map(|w| w.packet_loss.map_or_else(String::new, packet_loss))),
+            Column::right("CLIENTS", 6)
+                .of(all().map(|w| if has_clients { w.clients.to_string() } else { String::new() })),
+            Column::right("INCARNATION", 7).of(all().map(|w| w.incarnation.0.to_string())),
+            Column::left("", 4).of(all().map(|w| note(w))),
         ];
         let mut lines = table(columns, &severities, width);
         let categories = workers.iter().map(|w| w.state.to_string()).collect();
@@ -267,18 +263,15 @@ impl Section {
         let has_steps = shards.iter().any(|s| s.open.0 > 0);
         let all = || shards.iter();
         let columns = vec![
-            Column::right("SHARD", 0, all().map(|s| s.shard.0.to_string())),
-            Column::right("VERSION", 0, all().map(|s| with_commas(s.version.0))),
-            Column::right(
-                "OPEN STEP",
-                4,
-                all().map(|s| if has_steps { with_commas(s.open.0) } else { String::new() }),
-            ),
-            Column::right("QUEUE", 0, all().map(|s| with_commas(s.queue.into()))),
-            Column::right("HELD", 2, all().map(|s| with_commas(s.held.into()))),
-            Column::right("WAITING", 3, all().map(|s| with_commas(s.parked.into()))),
-            Column::right("MEMORY", 1, all().map(|s| bytes(s.bytes as f64))),
-            Column::right("LAST SEEN", 1, all().map(|s| elapsed(s.silent_us))),
+            Column::right("SHARD", 0).of(all().map(|s| s.shard.0.to_string())),
+            Column::right("VERSION", 0).of(all().map(|s| with_commas(s.version.0))),
+            Column::right("OPEN STEP", 4)
+                .of(all().map(|s| if has_steps { with_commas(s.open.0) } else { String::new() })),
+            Column::right("QUEUE", 0).of(all().map(|s| with_commas(s.queue.into()))),
+            Column::right("HELD", 2).of(all().map(|s| with_commas(s.held.into()))),
+            Column::right("WAITING", 3).of(all().map(|s| with_commas(s.parked.into()))),
+            Column::right("MEMORY", 1).of(all().map(|s| bytes(s.bytes as f64))),
+            Column::right("LAST SEEN", 1).of(all().map(|s| elapsed(s.silent_us))),
         ];
         let mut lines = table(columns, &severities, width);
         let category = |s: &&ShardStatus| (if is_unhealthy(s) { "unhealthy" } else { "healthy" }).into();
@@ -291,9 +284,9 @@ impl Section {
         let mut tables = Vec::from_iter(&status.tables);
         tables.sort_by_key(|t| std::cmp::Reverse(t.bytes));
         let columns = vec![
-            Column::left("EMBEDDING TABLE", 0, tables.iter().map(|t| table_name(&t.name))),
-            Column::right("ROWS", 1, tables.iter().map(|t| with_commas(t.rows))),
-            Column::right("MEMORY", 2, tables.iter().map(|t| bytes(t.bytes as f64))),
+            Column::left("EMBEDDING TABLE", 0).of(tables.iter().map(|t| table_name(&t.name))),
+            Column::right("ROWS", 1).of(tables.iter().map(|t| with_commas(t.rows))),
+            Column::right("MEMORY", 2).of(tables.iter().map(|t| bytes(t.bytes as f64))),
         ];
         let mut lines = table(columns, &vec![Severity::Normal; tables.len()], width);
         let categories = vec!["smaller".into(); tables.len()];

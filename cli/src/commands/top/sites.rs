@@ -2,8 +2,9 @@
 
 use windlass_common::plan::{Mode, Plan};
 use windlass_common::wire::{SiteStatus, Status, WorkerStatus};
+use windlass_report::layout::Column;
 
-use super::table::{Column, Line, Severity, table};
+use super::table::{Line, Severity, table};
 use crate::dashboard::site_state;
 use crate::ui::format::bytes;
 use crate::ui::progress::describe_validation;
@@ -28,15 +29,15 @@ pub(super) fn site_table(status: &Status, plan: &Plan, width: usize) -> (Vec<Lin
     let round_trip = |w: &WorkerStatus| w.round_trip_us.map(|us| format!("{:.1} ms", us as f64 / 1e3));
     let awaited = |w: &WorkerStatus| blockers.get(&w.worker).map(|(_, us)| elapsed(*us));
     let columns = vec![
-        Column::left("SITE", 0, sites.iter().map(|of| of.site.name.clone())),
-        Column::left("STATE", 0, states.iter().cloned()),
-        Column::left("VALIDATION", 1, cells(&validation)),
-        Column::right("AWAITED", 1, worker_cells(&awaited)),
-        Column::right("LAST SEEN", 2, worker_cells(&|w| w.silent_us.map(elapsed))),
-        Column::right("STALENESS", 2, worker_cells(&staleness)),
-        Column::right("SENT", 3, worker_cells(&|w| Some(bytes(w.bytes_up as f64)))),
-        Column::right("RECEIVED", 3, worker_cells(&|w| Some(bytes(w.bytes_down as f64)))),
-        Column::right("RTT", 3, worker_cells(&round_trip)),
+        Column::left("SITE", 0).of(sites.iter().map(|of| of.site.name.clone())),
+        Column::left("STATE", 0).of(states.iter().cloned()),
+        Column::left("VALIDATION", 1).of(cells(&validation)),
+        Column::right("AWAITED", 1).of(worker_cells(&awaited)),
+        Column::right("LAST SEEN", 2).of(worker_cells(&|w| w.silent_us.map(elapsed))),
+        Column::right("STALENESS", 2).of(worker_cells(&staleness)),
+        Column::right("SENT", 3).of(worker_cells(&|w| Some(bytes(w.bytes_up as f64)))),
+        Column::right("RECEIVED", 3).of(worker_cells(&|w| Some(bytes(w.bytes_down as f64)))),
+        Column::right("RTT", 3).of(worker_cells(&round_trip)),
     ];
     let severities =
         sites.iter().map(|site| if is_missing(site) { Severity::Warning } else { Severity::Normal });

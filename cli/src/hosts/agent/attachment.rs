@@ -112,7 +112,7 @@ async fn attend(journal: &Journal, controller: &mut Attachment, on_action: &impl
     };
     let deliver = async {
         if let Err(failure) = deliver(journal, *skipped, sender, replies).await {
-            sender.send(Message::Failed(failure.message()));
+            sender.send(Message::Failed(failure.to_string()));
         }
         std::future::pending().await
     };

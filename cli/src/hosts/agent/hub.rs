@@ -42,7 +42,7 @@ enum Stop {
 type Stops = mpsc::UnboundedSender<Stop>;
 
 fn fail(stops: &Stops, failure: &Failure) {
-    let _ = stops.send(Stop::Failed(JobEnd::Failed(0, failure.message())));
+    let _ = stops.send(Stop::Failed(JobEnd::Failed(0, failure.to_string())));
 }
 
 /// Waits for the other hosts, and runs the job to its end.
@@ -93,7 +93,7 @@ async fn run_linked(
     tokio::spawn(async move { attachment::serve(&served, controller, listener, on_action).await });
     let end = lead(agent, job, links, &journal, (stops, reasons), signals).await;
     agent.claim = None;
-    journal.end(end.unwrap_or_else(|failure| JobEnd::Failed(0, failure.message())));
+    journal.end(end.unwrap_or_else(|failure| JobEnd::Failed(0, failure.to_string())));
     journal.close(is_detached).await;
     Ok(())
 }

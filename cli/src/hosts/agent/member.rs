@@ -24,7 +24,7 @@ pub(super) async fn run(mut agent: Agent, mut uplink: Uplink, mut signals: Shutd
         };
         let Some(request) = request else { break };
         if let Err(failure) = member.handle(request).await {
-            member.hub.send(Message::Failed(failure.message()));
+            member.hub.send(Message::Failed(failure.to_string()));
             break;
         }
     }

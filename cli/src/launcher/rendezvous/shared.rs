@@ -46,7 +46,7 @@ pub(crate) fn record_failure(run: &Path, launch_id: Option<&str>, failure: &Fail
         return;
     }
     let (launch, at) = (launch_id.map(str::to_owned), SystemTime::now());
-    let record = FailureRecord { launch, at, exit: failure.exit.code(), message: failure.message() };
+    let record = FailureRecord { launch, at, exit: failure.exit.code(), message: failure.to_string() };
     // If this fails too, the other ranks time out, and the original failure is still the one to report.
     if let (Ok(text), Ok(())) = (serde_json::to_string(&record), run_dir::create(run)) {
         let _ = run_dir::write_whole(run, FAILURE_FILE, &text);

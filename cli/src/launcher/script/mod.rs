@@ -213,7 +213,7 @@ impl Script {
         }
         let log = fs::read(self.requests.log_of(role)).unwrap_or_default();
         let hint = ScriptHints::new(&self.command).crashed(&String::from_utf8_lossy(&log));
-        Failure { hint: hint.or(failure.hint), ..failure }
+        hint.into_iter().fold(failure, Failure::with_hint)
     }
 
     /// The script's calls before training, if its run pools them.

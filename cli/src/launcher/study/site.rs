@@ -78,11 +78,8 @@ async fn take_part_in_runs(
             Ok(()) => announce_result(member)?,
             // The next run may work. If the server has rejected this site, waiting for it fails too.
             Err(failure) => {
-                let message = failure.message();
-                let problem = message.split("; hint: ").next().unwrap_or_default();
-                let hint = failure.hint.map(|hint| format!("\nhint: {hint}")).unwrap_or_default();
                 let warning =
-                    format!("warning: this site has left the run {}: {problem}{hint}", member.state().run);
+                    format!("warning: this site has left the run {}: {failure}", member.state().run);
                 remark(&with_name(&warning, "[absent-worker]"));
             }
         }

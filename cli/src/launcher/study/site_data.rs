@@ -4,6 +4,7 @@ use std::path::Path;
 
 use windlass_common::exit::Exit;
 use windlass_common::plan::Plan;
+use windlass_common::problem::Problem;
 use windlass_common::wire::Moments;
 use windlass_worker::data::{self, DataError, Dataset, SiteDataOptions};
 
@@ -83,7 +84,5 @@ fn explain(error: DataError, plan: &Plan) -> Failure {
         DataError::MissingColumn { .. } => columns,
         _ => return Failure::of(Exit::Input, error),
     };
-    let message = error.to_string();
-    Failure::new(Exit::Input, message.rsplit_once("; hint: ").map_or(&*message, |(problem, _)| problem))
-        .with_hint(hint)
+    Failure::new(Exit::Input, Problem::new(error).message).with_hint(hint)
 }

@@ -61,10 +61,8 @@ pub fn start(
         .map_err(|error| failed(error.into()).with_hint(&install))?;
     let mut rule = Rule { name: name.clone(), process };
     if let Err(error) = rule.reply() {
-        return Err(Failure {
-            hint: error.is::<io::Error>().then_some(install),
-            ..failed(rule.process.explain(error))
-        });
+        let hint = error.is::<io::Error>().then_some(install);
+        return Err(hint.into_iter().fold(failed(rule.process.explain(error)), Failure::with_hint));
     }
     AggregatorThread::spawn(Box::new(rule)).map(Some).or_exit(Exit::System)
 }

@@ -83,7 +83,7 @@ class Rank(TorchDriver, abc.ABC):
                 print(f"error: {failure}", file=sys.stderr)
         if failure is not None:
             with contextlib.suppress(WindlassError):  # The run may have ended already.
-                link.client.abort(failure.replace("\nhint: ", "; hint: "))
+                link.client.abort(failure)
         link.stop()
 
     def _finish(self) -> None:

@@ -9,9 +9,9 @@ use windlass_process_tests::{summary, train};
 #[test]
 fn a_loss_that_is_not_finite_is_recorded_as_divergence() {
     let modes = [
-        ("--mode sync --rate 1e6", "`--lr`"),
-        ("--mode async --in-flight 2 --rate 1e6", "`--lr`"),
-        ("--mode fedavg --clients 4 --local-steps 20 --rounds 5 --local-rate 1e6", "`--local-lr`"),
+        ("--mode sync --lr 1e6", "`--lr`"),
+        ("--mode async --in-flight 2 --lr 1e6", "`--lr`"),
+        ("--mode fedavg --clients 4 --local-steps 20 --rounds 5 --local-lr 1e6", "`--local-lr`"),
     ];
     for (mode, flag) in modes {
         let folder = tempfile::tempdir().unwrap();

@@ -1,14 +1,12 @@
 //! Released flags, worker programs and interrupted runs keep working.
 //!
-//! Each directory in `tests/released` is one release; the README there describes its contents. The commands in
-//! this file use the released flag names on purpose.
+//! Each directory in `tests/released` is one release; the README there describes its contents.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::mem::discriminant;
 use std::path::{Path, PathBuf};
-use std::thread;
 use std::time::Duration;
+use std::{fs, thread};
 
 use serde_json::Value;
 use windlass_common::plan::{Codecs, Mode};
@@ -86,8 +84,7 @@ impl<'a> Argument<'a> {
     }
 }
 
-/// The programs parse their arguments in order and exit when they reach `--help`, so nothing is run. Only the
-/// released help pages are read: a renamed flag is a hidden alias, which the current pages do not list.
+/// The programs parse their arguments in order and exit when they reach `--help`, so nothing is run.
 #[test]
 fn every_flag_is_taken_with_every_value() {
     for release in releases_with("help") {
@@ -117,7 +114,7 @@ fn every_flag_is_taken_with_every_value() {
 /// Without this, the test above would pass even if `--help` hid every error.
 #[test]
 fn a_bad_flag_or_value_before_help_is_rejected() {
-    for arguments in [["--no-such-flag", "1"], ["--rate", "fast"], ["--missing", "guess"]] {
+    for arguments in [["--no-such-flag", "1"], ["--lr", "fast"], ["--missing", "guess"]] {
         windlass(&["train", arguments[0], arguments[1], "--help"]).failed(2, &[]);
     }
 }
@@ -143,8 +140,8 @@ fn train_with(worker: &Path, arguments: &str, judge: impl Fn(&Path)) {
 #[test]
 fn a_worker_program_with_a_loop_of_its_own_fits_a_line() {
     for program in worker_programs("own_loop") {
-        let arguments = "--variable slope:1:zeros --variable offset:1:zeros --examples 100000 --passes 1 --batch 50 \
-                         --rate 0.2 --servers 1 --workers 2";
+        let arguments = "--variable slope:1:zeros --variable offset:1:zeros --examples 100000 --epochs 1 --batch-size 50 \
+                         --lr 0.2 --servers 1 --workers 2";
         train_with(&program, arguments, |run| {
             let values = result(run);
             assert!((values[0] - 2.0).abs() < 1e-3 && (values[1] + 1.0).abs() < 1e-3, "{values:?}");
@@ -155,8 +152,8 @@ fn a_worker_program_with_a_loop_of_its_own_fits_a_line() {
 #[test]
 fn a_worker_program_with_a_model_of_its_own_learns_digits() {
     for program in worker_programs("own_model") {
-        let arguments = "--variable weight:784x10:zeros --variable bias:10:zeros --examples 60000 --passes 1 \
-                         --rate 0.01 --servers 1 --workers 2 --data data/mnist";
+        let arguments = "--variable weight:784x10:zeros --variable bias:10:zeros --examples 60000 --epochs 1 \
+                         --lr 0.01 --servers 1 --workers 2 --data data/mnist";
         train_with(&program, arguments, |run| {
             let loss = summary(run)["train_loss"].as_f64().unwrap();
             assert!(loss < 0.3, "the squared error of always answering 0.1 is 0.45, trained it is {loss}");

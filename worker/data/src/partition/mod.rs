@@ -26,13 +26,6 @@ pub use noise::FeatureNoise;
 
 use super::{Dataset, Groups};
 
-// Aliases for backward compatibility.
-#[doc(hidden)]
-pub use self::{
-    ClientPartitions as Dealt, DataPartitionError as DealError, partition_dataset as deal,
-    partition_iid as deal_iid,
-};
-
 /// The assignment of training examples to clients. Every example appears exactly once, in `clients` or in
 /// `unused`.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -9,7 +9,6 @@ use bytemuck::cast_slice;
 use windlass_common::plan::{Plan, RatingColumns, RatingScale, RatingSchema};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
-use super::files::find_split_file;
 use super::rows::Unlabeled;
 use super::split::hold_out;
 use super::{DataError, EXAMPLES_MAX, TextFiles};
@@ -157,49 +156,6 @@ pub fn for_each_part(
 /// If there are none.
 pub fn rating_files(path: &Path, schema: &RatingSchema) -> Result<TextFiles, DataError> {
     TextFiles::require(path, schema.test_path.as_deref().map(Path::new))
-}
-
-/// The two files that hold a run's ratings. Released programs may use this instead of [`rating_files`].
-#[doc(hidden)]
-#[derive(Debug)]
-pub struct RatingFiles {
-    /// The training ratings.
-    pub train: PathBuf,
-    /// The test ratings, unless they are held out of `train`.
-    pub test: Option<PathBuf>,
-}
-
-impl RatingFiles {
-    /// Resolves `path`, which is a file or a directory with `train.csv` and `test.csv`.
-    ///
-    /// # Errors
-    /// If a directory lacks one of its files.
-    pub fn find(path: &Path, schema: &RatingSchema) -> Result<Self, DataError> {
-        let test = schema.test_path.as_ref().map(PathBuf::from);
-        if !path.is_dir() {
-            return Ok(Self { train: path.to_owned(), test });
-        }
-        Ok(Self {
-            train: Self::part(path, "train")?,
-            test: Some(test.map_or_else(|| Self::part(path, "test"), Ok)?),
-        })
-    }
-
-    /// The file `train.csv` or `test.csv` of a directory, where `part` is its name without the extension.
-    ///
-    /// # Errors
-    /// If there is no such file.
-    pub fn part(directory: &Path, part: &str) -> Result<PathBuf, DataError> {
-        let missing = || {
-            ratings_error(
-                directory,
-                None,
-                format!("the directory has no {part}.csv"),
-                "pass the ratings file itself",
-            )
-        };
-        find_split_file(directory, part)?.ok_or_else(missing)
-    }
 }
 
 /// A run's ratings, split for training, validation and testing.

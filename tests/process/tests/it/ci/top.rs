@@ -34,7 +34,7 @@ fn a_stopped_worker_is_shown_as_silent_and_blocking_until_it_continues() {
     let directory = tempfile::tempdir().unwrap();
     let run = directory.path().join("run");
     let flags =
-        "--mode sync --model softmax --workers 3 --passes 1 --link-rate 20mbit --lease 3 --restarts 0";
+        "--mode sync --model softmax --workers 3 --epochs 1 --link-rate 20mbit --lease 3 --restarts 0";
     let running = train(&run, flags);
     let worker = child(running.id(), "worker-1", None);
     pushes(&run, 30);
@@ -77,7 +77,7 @@ fn a_killed_worker_is_shown_as_dead_and_an_elastic_run_completes() {
     let run = directory.path().join("run");
     let running = train(
         &run,
-        "--mode async --membership elastic --model softmax --workers 3 --passes 1 --link-rate 20mbit --restarts 0",
+        "--mode async --membership elastic --model softmax --workers 3 --epochs 1 --link-rate 20mbit --restarts 0",
     );
     let worker = child(running.id(), "worker-2", None);
     pushes(&run, 30);
@@ -99,7 +99,7 @@ fn a_killed_worker_is_shown_as_dead_and_an_elastic_run_completes() {
 fn top_exits_with_the_reason_when_a_run_fails_or_disappears() {
     let directory = tempfile::tempdir().unwrap();
     let run = directory.path().join("run");
-    let running = train(&run, "--mode sync --model softmax --workers 2 --passes 1000 --link-rate 20mbit");
+    let running = train(&run, "--mode sync --model softmax --workers 2 --epochs 1000 --link-rate 20mbit");
     pushes(&run, 20);
     let [top, watch] =
         ["top", "watch"].map(|command| start("windlass", &[command, text(&run)], directory.path()));
@@ -112,7 +112,7 @@ fn top_exits_with_the_reason_when_a_run_fails_or_disappears() {
     for observer in [top, watch] {
         observer.end(COMMAND_TIMEOUT).failed(5, &["run run failed"]);
     }
-    let flags = ["top", address.trim(), "--identity", "observer.pem", "--connect-deadline", "1"];
+    let flags = ["top", address.trim(), "--identity", "observer.pem", "--connect-timeout", "1"];
     start("windlass", &flags, directory.path())
         .end(COMMAND_TIMEOUT)
         .failed(4, &[address.trim(), "could not connect"]);

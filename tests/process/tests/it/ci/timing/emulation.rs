@@ -79,7 +79,7 @@ const FOUR: &str = "--model softmax --workers 4 --servers 1 --step-time const:40
 fn three_wait_for_a_slow_one_in_sync_and_ssp_and_not_in_async() {
     let _alone = alone();
     for (mode, lead_max) in [("--mode sync", 0), ("--mode ssp --staleness 2", 3)] {
-        let run = Run::of(&format!("{mode} {FOUR} --passes 0.17"));
+        let run = Run::of(&format!("{mode} {FOUR} --epochs 0.17"));
         let (pushes, idle, [wait, wire]) = (run.pushes(), run.idle(), run.wait_and_wire());
         assert!(pushes.iter().all(|&count| count <= pushes[3] + lead_max), "{mode}: {pushes:?}");
         assert!(
@@ -92,7 +92,7 @@ fn three_wait_for_a_slow_one_in_sync_and_ssp_and_not_in_async() {
         assert_near(&format!("{mode}: the idle time of the slow worker"), idle[3], 0.0, 5.0 + run.noise());
         assert_near(&format!("{mode}: the wait"), wait, 56.0, 6.0 + run.noise());
     }
-    let run = Run::of(&format!("--mode async {FOUR} --passes 0.55"));
+    let run = Run::of(&format!("--mode async {FOUR} --epochs 0.55"));
     let pushes = run.pushes();
     assert!(pushes[..3].iter().all(|&fast| fast > pushes[3] * 3 / 2), "{pushes:?}");
     assert_near("async: the wait", run.wait_and_wire()[0], 0.0, 5.0 + run.noise());
@@ -103,9 +103,9 @@ fn three_wait_for_a_slow_one_in_sync_and_ssp_and_not_in_async() {
 fn a_wider_bound_hides_more_of_a_slowness_that_goes_round() {
     let _alone = alone();
     let modes = [
-        ("--mode sync --passes 0.16", 56.0),
-        ("--mode ssp --staleness 4 --passes 0.35", 17.0),
-        ("--mode ssp --staleness 8 --passes 0.4", 2.0),
+        ("--mode sync --epochs 0.16", 56.0),
+        ("--mode ssp --staleness 4 --epochs 0.35", 17.0),
+        ("--mode ssp --staleness 8 --epochs 0.4", 2.0),
     ];
     let [sync, narrow, wide] = modes.map(|(mode, expected)| {
         let run = Run::of(&format!("{mode} {FOUR} --slow-pattern rotate:5"));
@@ -121,10 +121,10 @@ fn a_wider_bound_hides_more_of_a_slowness_that_goes_round() {
 fn overruns_are_counted_in_every_mode_and_do_not_end_the_run() {
     let _alone = alone();
     let modes = [
-        ("--mode sync --passes 0.02", 1),
-        ("--mode async --in-flight 2 --passes 0.02", 1),
+        ("--mode sync --epochs 0.02", 1),
+        ("--mode async --in-flight 2 --epochs 0.02", 1),
         ("--mode fedavg --clients 4 --fraction 1 --local-steps 3 --rounds 2", 3),
-        ("--mode fedasync --clients 4 --local-steps 3 --passes 0.02", 3),
+        ("--mode fedasync --clients 4 --local-steps 3 --epochs 0.02", 3),
     ];
     for (mode, steps_per_push) in modes {
         let Run { summary, .. } =
@@ -180,7 +180,7 @@ fn a_round_without_its_quorum_is_abandoned() {
 #[test]
 fn bytes_take_their_time_on_a_slow_link() {
     let _alone = alone();
-    let sync = "--mode sync --model softmax --servers 1 --batch 32 --passes 0.1 --evaluate-every 60000";
+    let sync = "--mode sync --model softmax --servers 1 --batch-size 32 --epochs 0.1 --evaluate-every 60000";
     for (workers, rate, bits_per_ms) in [(2, "20mbit", 20_000.0), (1, "100mbit", 100_000.0)] {
         let run = Run::of(&format!("{sync} --workers {workers} --link-rate {rate}"));
         let between = run.summary.steps as f64 - 1.0;
