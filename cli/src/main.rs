@@ -1,18 +1,13 @@
 //! The `windlass` command, which launches, monitors and compares training runs.
 //!
 //! The modules are layers, each of which imports only later ones: `commands`, `dashboard`, `launcher`,
-//! `hosts`, `reporting`, `config`, `args`, `ui`, `evaluation`, `run_dir`, `error`.
+//! `config`, `args`, `ui`.
 
 mod args;
 mod commands;
 mod config;
 mod dashboard;
-mod error;
-mod evaluation;
-mod hosts;
 mod launcher;
-mod reporting;
-mod run_dir;
 #[cfg(test)]
 mod testing;
 mod ui;
@@ -28,7 +23,7 @@ fn main() -> ExitCode {
     let parsed = args::parse_with(config::command_line(), std::env::args_os());
     let (command, given) = parsed.unwrap_or_else(|error| exit_with(&error));
     windlass_process::start_log("warn");
-    evaluation::mnist::provide();
+    config::mnist::provide();
     windlass_process::raise_open_files_limit();
     windlass_process::report(commands::run(command, given, started))
 }
@@ -41,6 +36,6 @@ fn exit_with(error: &clap::Error) -> ! {
         // clap adds color.
         error.exit();
     }
-    ui::remark(text.trim_end());
+    windlass_process::remark(text.trim_end());
     std::process::exit(error.exit_code())
 }

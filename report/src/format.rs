@@ -206,6 +206,11 @@ fn trim_trailing_zeros(text: &str) -> String {
     }
 }
 
+/// Formats a rating or its error with four decimals, or in scientific notation if that would lose its digits.
+pub fn rating(value: f64) -> String {
+    if value != 0.0 && value.abs() < 0.01 { format!("{value:.3e}") } else { format!("{value:.4}") }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -6,9 +6,9 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use windlass_common::duration;
 use windlass_common::metric::Metric;
+use windlass_hosts::HostFlags;
+use windlass_runs::MetricPattern;
 
-use super::hosts::HostFlags;
-use super::metric_pattern::MetricPattern;
 use super::mode::ModeSpec;
 use super::training::TrainingFlags;
 use super::values;

@@ -7,8 +7,6 @@ mod federated;
 mod files;
 mod given;
 mod help;
-mod hosts;
-mod metric_pattern;
 mod mode;
 mod monitor;
 mod privacy;
@@ -29,9 +27,7 @@ pub(crate) use files::{
     CheckpointCommand, EvalFlags, ExportFlags, IdentitiesFlags, PredictFlags, RecommendFlags, VerifyFlags,
 };
 pub(crate) use given::Given;
-pub(crate) use hosts::{HostFlags, HostSpec};
-pub(crate) use metric_pattern::MetricPattern;
-pub(crate) use mode::{ModeName, ModeSpec};
+pub(crate) use mode::ModeSpec;
 pub(crate) use monitor::{DashboardFlags, DrainFlags, RunFlags, TopFlags, WatchFlags};
 pub(crate) use privacy::PrivacyFlags;
 pub(crate) use processes::WorkerProcessesFlags;
@@ -43,9 +39,12 @@ pub(crate) use study::{
 pub(crate) use training::{MembershipFlag, TrainingFlags};
 pub(crate) use values::{LearningRate, OrInf};
 
+/// The version, with the identifier of this build.
+pub(crate) const VERSION: &str = env!("WINDLASS_VERSION");
+
 /// Distributed and federated training on sharded parameter servers
 #[derive(Debug, Parser)]
-#[command(name = "windlass", version, long_version = env!("WINDLASS_VERSION"), max_term_width = 110)]
+#[command(name = "windlass", version, long_version = VERSION, max_term_width = 110)]
 struct Cli {
     #[command(subcommand)]
     command: Command,

@@ -1,51 +1,10 @@
-//! Names the training modes, alone (`--mode ssp`) or as rows of a comparison (`--modes ssp:4,nova=fedavg`).
+//! Names the rows of a comparison, as in `--modes ssp:4,nova=fedavg`.
 
 use std::fmt;
 use std::str::FromStr;
 
 use clap::ValueEnum;
-use windlass_common::plan::{Mode, StaleGradientPolicy};
-
-/// A training mode.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum ModeName {
-    Sync,
-    Async,
-    Ssp,
-    Softsync,
-    Batchsync,
-    Fedavg,
-    Fedbuff,
-    Fedasync,
-    Diloco,
-}
-
-impl ModeName {
-    /// The name of a plan's mode.
-    pub(crate) fn of(mode: &Mode) -> Self {
-        match mode {
-            Mode::Sync { .. } => Self::Sync,
-            Mode::Async { .. } => Self::Async,
-            Mode::Ssp { .. } => Self::Ssp,
-            Mode::Softsync { stale: StaleGradientPolicy::Kept, .. } => Self::Softsync,
-            Mode::Softsync { stale: StaleGradientPolicy::Late, .. } => Self::Batchsync,
-            Mode::Fedavg(_) => Self::Fedavg,
-            Mode::Fedbuff { .. } => Self::Fedbuff,
-            Mode::Fedasync { .. } => Self::Fedasync,
-        }
-    }
-
-    /// Whether clients take local steps and push the change in their parameters.
-    pub(crate) fn is_federated(self) -> bool {
-        matches!(self, Self::Fedavg | Self::Fedbuff | Self::Fedasync)
-    }
-}
-
-impl fmt::Display for ModeName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.to_possible_value().expect("no mode is skipped").get_name())
-    }
-}
+use windlass_runs::ModeName;
 
 /// A row of a comparison: a mode with an optional parameter and an optional name, such as `ssp:4` or `nova=fedavg`.
 /// It is displayed as its name, if it has one.

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand, ValueEnum};
 use windlass_common::duration;
 use windlass_common::plan::{Cadence, Checkpoints, SERVERS_MAX};
+use windlass_hosts::HostFlags;
 use windlass_transport::CongestionControl;
 
-use super::hosts::HostFlags;
 use super::training::TrainingFlags;
 use super::values;
 

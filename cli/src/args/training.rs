@@ -9,10 +9,10 @@ use windlass_common::metric::Metric;
 use windlass_common::optimizer::Optimizer;
 use windlass_common::plan::{Cadence, StalenessScaling};
 use windlass_common::schedule::ScheduleShape;
+use windlass_runs::ModeName;
 
 use super::data::{CustomModelFlags, DataFlags, RatingFlags};
 use super::federated::{EmulationFlags, FederatedFlags};
-use super::mode::ModeName;
 use super::privacy::PrivacyFlags;
 use super::processes::ProcessFlags;
 use super::values::{self, LearningRate, OrInf};

@@ -1,6 +1,6 @@
 //! The `windlass-worker` command: one worker.
 
-#[path = "../evaluation/mnist.rs"]
+#[path = "../config/mnist.rs"]
 mod mnist;
 
 use std::path::PathBuf;

@@ -4,15 +4,13 @@ use std::time::Instant;
 
 use windlass_common::exit::Exit;
 use windlass_limit::{CachedCosts, cache_path, measure, save_costs};
-use windlass_process::unix_us;
+use windlass_process::{Failure, OrExit, Outcome, print, remark, unix_us};
+use windlass_runs::evaluation::scorer::all_cores;
 
 use crate::args::{Given, SourceFlags};
 use crate::config::RunConfig;
-use crate::error::{Failure, OrExit, Outcome};
-use crate::evaluation::scorer::all_cores;
 use crate::launcher::limit;
 use crate::ui::format::pluralize;
-use crate::ui::{print, remark};
 
 /// Runs `windlass bench machine`: measures the minimum CPU time of a push, and caches it for later runs.
 pub(super) fn run(flags: &SourceFlags, given: Given) -> Outcome<()> {

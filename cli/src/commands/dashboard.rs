@@ -3,14 +3,13 @@
 use std::path::Path;
 
 use windlass_common::exit::Exit;
+use windlass_process::{Failure, OrExit, Outcome, print, shell};
+use windlass_runs::run_dir::RUNS;
 
 use crate::args::DashboardFlags;
 use crate::dashboard;
-use crate::error::{Failure, OrExit, Outcome};
 use crate::launcher::signals::Interrupts;
-use crate::run_dir::RUNS;
 use crate::ui::format::pluralize;
-use crate::ui::{print, shell};
 
 /// Serves the dashboard until interrupted, or exports TensorBoard files or a trace and returns.
 ///

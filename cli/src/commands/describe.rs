@@ -1,15 +1,15 @@
 //! Implements `windlass describe`.
 
 use windlass_common::exit::Exit;
+use windlass_process::{Failure, OrExit, Outcome, print, shell};
+use windlass_runs::ModeName;
+use windlass_runs::run_dir::script_result::STATE_DICT_FILE;
 
-use crate::args::{DescribeFlags, Given, ModeName, default_training_flags};
+use crate::args::{DescribeFlags, Given, default_training_flags};
 use crate::config::{RunConfig, SCRIPT_LR, Workload, placeholders};
-use crate::error::{Failure, OrExit, Outcome};
 use crate::launcher::script::{self, ScriptOptions};
 use crate::launcher::study::description;
-use crate::run_dir::script_result::STATE_DICT_FILE;
 use crate::ui::format::pluralize;
-use crate::ui::{print, shell};
 
 /// Runs a script until it joins, and saves its model.
 pub(super) async fn run(mut flags: DescribeFlags) -> Outcome<()> {

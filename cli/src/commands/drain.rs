@@ -6,13 +6,13 @@ use tokio::time::{Instant, sleep};
 use windlass_common::exit::Exit;
 use windlass_common::ids::ServerId;
 use windlass_common::wire::{Phase, Status, StopReason};
+use windlass_process::{Failure, OrExit, Outcome};
+use windlass_runs::run_dir::discovery::RunAddress;
 use windlass_worker::client::ClientError;
 use windlass_worker::observer::{Observer, StatusEvent, StatusStream};
 
 use crate::args::DrainFlags;
-use crate::error::{Failure, OrExit, Outcome};
 use crate::launcher::signals::Interrupts;
-use crate::run_dir::discovery::RunAddress;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the run may take to continue without the server.
@@ -27,7 +27,7 @@ pub(crate) async fn run(flags: DrainFlags) -> Outcome<()> {
     let mut interrupts = Interrupts::listen()?;
     let address = RunAddress::of(&flags.run.address, flags.run.identity.as_deref())?;
     let message = interrupts.race(drain(&flags.run.address, &address, ServerId(flags.server))).await??;
-    crate::ui::print(&format!("{message}\n"))
+    windlass_process::print(&format!("{message}\n"))
 }
 
 async fn drain(run: &str, address: &RunAddress, server: ServerId) -> Outcome<String> {

@@ -6,16 +6,15 @@ use std::path::{Path, PathBuf};
 use serde_json::{Value, json};
 use windlass_common::metric::{AUC, RMSE};
 use windlass_common::plan::Plan;
+use windlass_process::{Failure, Outcome, print, remark_once};
+use windlass_runs::evaluation::family::{Rows, SavedModel, TestResults};
+use windlass_runs::evaluation::{dataset, load_model};
+use windlass_runs::run_dir::{BEST_FILE, model_file, selects_on_test_set};
 use windlass_worker::data::TextFiles;
 use windlass_worker::models::EvalMetrics;
 
 use crate::args::EvalFlags;
-use crate::error::{Failure, Outcome};
-use crate::evaluation::family::{Rows, SavedModel, TestResults};
-use crate::evaluation::{dataset, load_model};
-use crate::run_dir::{BEST_FILE, model_file, selects_on_test_set};
 use crate::ui::format::{percent, pluralize, rating, with_commas};
-use crate::ui::{print, remark_once};
 
 const OWN_DATA: &str = "note: this is the run's training data, so only its test set is evaluated";
 const OTHER_DATA: &str = "note: the model is evaluated on the given data, not on the run's own test set";

@@ -5,12 +5,11 @@ use std::sync::Arc;
 
 use windlass_common::exit::Exit;
 use windlass_common::problem::Problem;
+use windlass_hosts::controller::{self, Job};
+use windlass_hosts::{Cluster, HostFlags};
+use windlass_process::{Failure, Outcome, shell};
 
-use crate::args::{Given, HostFlags, Vary};
-use crate::error::{Failure, Outcome};
-use crate::hosts::Cluster;
-use crate::hosts::controller::{self, Job};
-use crate::ui::shell;
+use crate::args::{Given, VERSION, Vary};
 
 /// Runs `command` in this process, unless that has to have the first host run it.
 pub(super) async fn run(
@@ -36,7 +35,15 @@ pub(super) async fn run(
         return Err(Failure::usage("`--dashboard` cannot be used with `--hosts`")
             .with_hint("run `windlass dashboard` on the first host, and forward its port with `ssh -L`"));
     }
-    match controller::run(&Job::new(flags, given, vary, script)?).await? {
+    let values = |flag: &str| {
+        let varied = vary.filter(|vary| vary.flag == flag).map_or(&[][..], |vary| &vary.values);
+        let of_rows = given.values("set").iter().filter_map(|setting| {
+            let (name, value) = setting.split_once('=')?;
+            (name.rsplit(':').next() == Some(flag)).then(|| value.to_owned())
+        });
+        Vec::from_iter(given.values(flag).iter().chain(varied).cloned().chain(of_rows))
+    };
+    match controller::run(&Job::new(flags, VERSION, values, script)?).await? {
         0 => Ok(()),
         // The leader has printed its error.
         code => std::process::exit(code.into()),

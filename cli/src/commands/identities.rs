@@ -4,10 +4,10 @@ use std::path::Path;
 use std::{fs, io};
 
 use windlass_common::exit::Exit;
+use windlass_process::{Failure, OrExit, Outcome};
 use windlass_transport::{Role, RunAuthority};
 
 use crate::args::IdentitiesFlags;
-use crate::error::{Failure, OrExit, Outcome};
 use crate::launcher::identities::{file, make_private, roles};
 use crate::ui::format::pluralize;
 
@@ -32,7 +32,7 @@ pub(crate) fn run(flags: &IdentitiesFlags) -> Outcome<()> {
         sync(&path).or_fail(Exit::System, format!("could not write {}", path.display()))?;
     }
     sync(&flags.out).or_fail(Exit::System, format!("could not write to {out}"))?;
-    crate::ui::print(&format!(
+    windlass_process::print(&format!(
         "Wrote {} identities to {out}, for {}, {} and an observer.\n\
          The files contain private keys. Give each process only its own file. The signing key is not saved, so you \
          cannot add identities later.\n",

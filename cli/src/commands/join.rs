@@ -5,19 +5,17 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use windlass_common::exit::Exit;
+use windlass_process::{Failure, OrExit, Outcome, print, shell};
+use windlass_runs::evaluation::dataset::is_built_in;
+use windlass_runs::run_dir::{COMPLETE_FILE, MODEL_FILE, PLAN_FILE, aborted_start, read_plan, write_whole};
 use windlass_transport::CongestionControl;
 
 use super::train;
 use crate::args::{Given, JoinFlags};
 use crate::config::{RunConfig, check_command};
-use crate::error::{Failure, OrExit, Outcome};
-use crate::evaluation::dataset::is_built_in;
 use crate::launcher::rendezvous::{Node, Rank, Rendezvous, notices, registration, shared};
 use crate::launcher::signals::Interrupts;
 use crate::launcher::{self, LaunchOptions, Start, identities};
-use crate::run_dir::aborted_start;
-use crate::run_dir::{COMPLETE_FILE, MODEL_FILE, PLAN_FILE, read_plan, write_whole};
-use crate::ui::{print, shell};
 
 /// Runs `windlass join`.
 pub(super) async fn run(flags: &JoinFlags, given: Given, started: SystemTime) -> Outcome<()> {

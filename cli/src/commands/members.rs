@@ -1,13 +1,12 @@
 //! Implements `windlass invite`, `windlass sites` and `windlass revoke`.
 
+use windlass_process::{Failure, Outcome, print, shell};
+use windlass_runs::run_dir::{PLAN_FILE, read_plan};
 use windlass_study::{Action, Invitee, Kind, StudyDirectory, now_s, run_directory, short_fingerprint};
 
 use crate::args::{InviteFlags, RevokeFlags, SitesFlags};
-use crate::error::{Failure, Outcome};
 use crate::launcher::study::failure;
-use crate::run_dir::{PLAN_FILE, read_plan};
 use crate::ui::format::{table, timestamp};
-use crate::ui::{print, shell};
 
 /// Runs `windlass invite`.
 pub(super) fn invite(flags: &InviteFlags) -> Outcome<()> {

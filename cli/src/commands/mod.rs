@@ -26,11 +26,11 @@ mod watch;
 use std::time::SystemTime;
 
 use windlass_common::exit::Exit;
+use windlass_hosts::PrivateDirectory;
+use windlass_process::{OrExit, Outcome};
 
 use crate::args::{BenchCommand, Command, Given};
 use crate::config::{RunConfig, check_command};
-use crate::error::{OrExit, Outcome};
-use crate::hosts::PrivateDirectory;
 use crate::launcher::script::worker_processes;
 
 /// Runs a subcommand. `started` is when the program started.
@@ -57,7 +57,7 @@ pub(crate) fn run(command: Command, given: Given, started: SystemTime) -> Outcom
                 compare,
             ))
         }
-        Command::Node => on_runtime(crate::hosts::agent::serve()),
+        Command::Node => on_runtime(windlass_hosts::agent::serve(crate::args::VERSION)),
         Command::WorkerProcesses(flags) => on_runtime(worker_processes::run(flags)),
         Command::Describe(flags) => on_runtime(describe::run(flags)),
         Command::Serve(flags) => on_runtime(serve::run(*flags, given)),

@@ -8,10 +8,10 @@ use std::path::Path;
 use windlass_common::exit::Exit;
 use windlass_common::ids::ShardId;
 use windlass_common::plan::{Partition, Plan};
+use windlass_process::{Failure, OrExit, Outcome};
 
 use crate::args::{Given, PlanFlags};
 use crate::config::{Memory, Planned, RunConfig};
-use crate::error::{Failure, OrExit, Outcome};
 use crate::launcher::script::{self, ScriptOptions};
 use crate::ui::format::{pluralize, with_commas};
 
@@ -45,7 +45,7 @@ pub(super) async fn run(flags: &PlanFlags, given: Given) -> Outcome<()> {
     if let Some(file) = &flags.out {
         create(file, &plan.to_text())?;
     } else if !flags.table {
-        crate::ui::print(&plan.to_text())?;
+        windlass_process::print(&plan.to_text())?;
     }
     let mut table = table(&plan)?;
     if let Some(split) = data.as_ref().and_then(|data| data.split()) {
@@ -63,9 +63,9 @@ pub(super) async fn run(flags: &PlanFlags, given: Given) -> Outcome<()> {
         table += "the rows of embedding tables are spread over all shards, and are not included in these numbers\n";
     }
     if flags.table {
-        return crate::ui::print(&table);
+        return windlass_process::print(&table);
     }
-    crate::ui::remark(table.trim_end());
+    windlass_process::remark(table.trim_end());
     Ok(())
 }
 

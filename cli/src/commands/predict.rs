@@ -1,14 +1,13 @@
 //! Implements `windlass predict`, which applies a trained model to the rows of a file.
 
+use windlass_process::{Failure, Outcome, print, remark_once};
 use windlass_report::csv_row;
+use windlass_runs::evaluation::family::Prediction;
+use windlass_runs::evaluation::load_model;
+use windlass_runs::run_dir::model_file;
 
 use crate::args::PredictFlags;
-use crate::error::{Failure, Outcome};
-use crate::evaluation::family::Prediction;
-use crate::evaluation::load_model;
-use crate::run_dir::model_file;
 use crate::ui::format::rating;
-use crate::ui::{print, remark_once};
 
 /// The output is written in pieces of about this size.
 const PIECE_BYTES: usize = 1 << 16;

@@ -6,17 +6,16 @@ use std::path::PathBuf;
 use serde_json::{Value, json};
 use windlass_common::exit::Exit;
 use windlass_common::plan::{Plan, RatingColumns};
+use windlass_process::{Failure, OrExit, Outcome, print, remark, remark_once};
 use windlass_report::csv_row;
+use windlass_runs::evaluation::dataset;
+use windlass_runs::evaluation::recommender::{Recommender, columns_in, note_columns};
+use windlass_runs::run_dir::model_file;
 use windlass_worker::data::DataError;
 use windlass_worker::data::ratings::{RatingReader, for_each_part, key_of, rating_files};
 
 use crate::args::RecommendFlags;
-use crate::error::{Failure, OrExit, Outcome};
-use crate::evaluation::dataset;
-use crate::evaluation::recommender::{Recommender, columns_in, note_columns};
-use crate::run_dir::model_file;
 use crate::ui::format::rating;
-use crate::ui::{print, remark, remark_once};
 
 /// Prints the best items with their predicted ratings.
 pub(super) fn run(flags: &RecommendFlags) -> Outcome<()> {

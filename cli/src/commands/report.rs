@@ -6,17 +6,16 @@ use std::path::{Path, PathBuf};
 use windlass_common::exit::Exit;
 use windlass_common::metric::Metric;
 use windlass_common::plan::LinkRate;
+use windlass_process::{Failure, OrExit, Outcome, shell};
 use windlass_report::{Setting, SettingKind, Sweep};
+use windlass_runs::evaluation::dataset::is_built_in;
+use windlass_runs::evaluation::family::Family;
+use windlass_runs::reporting::{self, ReportInput, Row, Run, RunRecord, SINGLE_WORKER};
+use windlass_runs::run_dir::{PLAN_FILE, RUNS};
 use windlass_study::ROSTER_FILE;
 
 use crate::args::ReportFlags;
-use crate::error::{Failure, OrExit, Outcome};
-use crate::evaluation::dataset::is_built_in;
-use crate::evaluation::family::Family;
 use crate::launcher::check_target_range;
-use crate::reporting::{self, Row, Run, RunRecord, SINGLE_WORKER, Study};
-use crate::run_dir::{PLAN_FILE, RUNS};
-use crate::ui::shell;
 
 /// The value of a swept setting in the runs that do not have it.
 const UNSET: &str = "default";
@@ -50,16 +49,17 @@ pub(super) fn run(flags: ReportFlags) -> Outcome<()> {
     let has_script = records.iter().any(|(_, record)| !is_built_in(&record.plan.model.name));
     let rows = rows(records, sweep.as_ref());
     warnings.extend((has_script && rows.len() > 1).then(|| UNCHECKED_SCRIPT.to_owned()));
-    let study = Study {
+    let study = ReportInput {
+        version: crate::args::VERSION,
         rows,
         sweep,
         warnings,
         requires_metric,
         target: flags.target,
         data: flags.data,
-        ..Study::default()
+        ..ReportInput::default()
     };
-    reporting::write(&reporting::assemble(study)?, &flags.out)
+    crate::ui::report::write(&reporting::assemble(study)?, &flags.out)
 }
 
 /// The ranking metric of the runs, if they all have the same.

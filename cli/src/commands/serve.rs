@@ -3,17 +3,16 @@
 use std::net::Ipv4Addr;
 use std::path::Path;
 
+use windlass_process::{Failure, Outcome, remark};
+use windlass_runs::run_dir::{self, PLAN_FILE};
 use windlass_study::{Kind, StudyDirectory};
 
 use crate::args::{Given, ServeFlags};
 use crate::config::study::check_flags;
 use crate::dashboard;
-use crate::error::{Failure, Outcome};
 use crate::launcher::signals::Interrupts;
 use crate::launcher::study::run_flags::RunFlags;
 use crate::launcher::study::{combiner, failure, load_invitation, preparation, server};
-use crate::run_dir::{self, PLAN_FILE};
-use crate::ui::remark;
 
 /// Runs `windlass serve`.
 pub(super) async fn run(typed: ServeFlags, given: Given) -> Outcome<()> {

@@ -4,14 +4,13 @@ use std::path::Path;
 
 use windlass_common::exit::Exit;
 use windlass_common::problem::Problem;
+use windlass_process::{Failure, Outcome, print};
 use windlass_study::{Invitation, Kind, Member, Stage, Via, check_route};
 
 use crate::args::SiteFlags;
 use crate::config::requires_script;
-use crate::error::{Failure, Outcome};
 use crate::launcher::signals::Interrupts;
 use crate::launcher::study::{failure, load_invitation, site};
-use crate::ui::print;
 
 /// Runs `windlass site`.
 pub(super) async fn run(flags: SiteFlags) -> Outcome<()> {

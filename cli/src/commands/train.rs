@@ -8,24 +8,26 @@ use std::time::SystemTime;
 use windlass_common::optimizer::{Momentum, Optimizer};
 use windlass_common::plan::{Goal, Mode, Plan, ShareStrategy};
 use windlass_common::records::{COMPLETED, Summary};
+use windlass_hosts::Cluster;
+use windlass_process::warning_names::with_name;
+use windlass_process::{Outcome, print, remark, remark_once, shell};
 use windlass_report::{format_metric, metric_label};
+use windlass_runs::evaluation::dataset::is_built_in;
+use windlass_runs::evaluation::family::{Family, Labels, RunData};
+use windlass_runs::evaluation::warnings::{
+    constant_warning, majority_fraction, majority_warning, unreported_metric,
+};
+use windlass_runs::reporting::{RunRecord, overrun_warning};
+use windlass_runs::run_dir::{BEST_FILE, MODEL_FILE, PLAN_FILE, selects_on_test_set};
 
 use crate::args::TrainFlags;
 use crate::config::{RunConfig, warn_if_never_evaluated};
 use crate::dashboard;
-use crate::error::Outcome;
-use crate::evaluation::dataset::is_built_in;
-use crate::evaluation::family::{Family, Labels, RunData};
-use crate::hosts::Cluster;
 use crate::launcher::signals::Interrupts;
 use crate::launcher::{self, LaunchOptions, Start, limit};
-use crate::reporting::RunRecord;
-use crate::run_dir::{BEST_FILE, MODEL_FILE, PLAN_FILE, selects_on_test_set};
 use crate::ui::format::{pluralize, time};
-use crate::ui::summary::{format_summary, overrun_warning};
-use crate::ui::warning_names::with_name;
-use crate::ui::warnings::{constant_warning, majority_fraction, majority_warning, unreported_metric};
-use crate::ui::{print, privacy, remark, remark_once, shell};
+use crate::ui::privacy;
+use crate::ui::summary::format_summary;
 
 /// With fewer outer steps than this, Nesterov momentum of 0.9 oscillates more than it helps.
 const OUTER_STEPS_MIN: u64 = 100;

@@ -4,17 +4,17 @@ use std::time::Duration;
 
 use windlass_common::exit::Exit;
 use windlass_common::wire::StopReason;
+use windlass_process::{Failure, OrExit, Outcome};
+use windlass_runs::evaluation::evaluator::{EvalEvent, EvalTiming, Evaluator};
+use windlass_runs::evaluation::load_data;
+use windlass_runs::run_dir::discovery::RunAddress;
+use windlass_runs::run_dir::metrics::MetricsWriter;
+use windlass_runs::run_dir::{self, EVALUATIONS_FILE};
 use windlass_worker::observer::{Observer, StatusEvent};
 
 use crate::args::WatchFlags;
-use crate::error::{Failure, OrExit, Outcome};
-use crate::evaluation::evaluator::{EvalEvent, EvalTiming, Evaluator};
-use crate::evaluation::load_data;
 use crate::launcher::or_never;
 use crate::launcher::signals::Interrupts;
-use crate::run_dir::discovery::RunAddress;
-use crate::run_dir::metrics::MetricsWriter;
-use crate::run_dir::{self, EVALUATIONS_FILE};
 use crate::ui::progress::ProgressReporter;
 
 /// Shows a run until it ends.
@@ -86,7 +86,7 @@ async fn watch(flags: &WatchFlags, address: &RunAddress) -> Outcome<()> {
     }
     progress.clear();
     match stop {
-        StopReason::Completed => crate::ui::print(&format!("run {} completed\n", plan.name)),
+        StopReason::Completed => windlass_process::print(&format!("run {} completed\n", plan.name)),
         StopReason::Failed { reason, .. } => {
             Err(Failure::new(Exit::Run, format!("run {} failed: {reason}", plan.name)))
         }

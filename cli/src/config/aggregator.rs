@@ -1,13 +1,13 @@
 //! Resolves the custom aggregation rule of a run.
 
 use windlass_common::plan::{CustomRule, Plan};
+use windlass_process::{Failure, Outcome, shell};
 use windlass_ps::aggregator::rule::RuleSource;
+use windlass_runs::ModeName;
 
 use super::model_spec::ModelSpec;
 use super::run_config::RunConfig;
-use crate::args::{ModeName, WeightingFlag};
-use crate::error::{Failure, Outcome};
-use crate::ui::shell;
+use crate::args::WeightingFlag;
 
 impl RunConfig {
     /// Whether the flags of a new run select an aggregator, which needs every update in one server.

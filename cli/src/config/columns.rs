@@ -4,11 +4,11 @@ use std::path::Path;
 
 use windlass_common::exit::Exit;
 use windlass_common::plan::{Partition, Plan, Schema};
+use windlass_process::{Failure, OrExit, Outcome, remark_once, shell};
+use windlass_runs::evaluation::warnings::warn_about;
 use windlass_worker::data::{self, ColumnKind, Data, DataError, Extent, InferredColumn};
 
 use super::table::{Table, list, note_if_named_like_ids, warn_if_similar};
-use crate::error::{Failure, OrExit, Outcome};
-use crate::ui::{remark_once, shell, warn_about};
 
 /// Loads the data of a new run, and adds its boolean and categorical columns to the plan's schema.
 ///

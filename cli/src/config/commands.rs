@@ -1,8 +1,11 @@
 //! Decides which of the flags of `train` the other commands take, and so which ones their help lists.
 
+use windlass_hosts::HostFlags;
+use windlass_process::{Failure, Outcome};
+use windlass_runs::ModeName;
+
 use super::rules::{Scope, rule_of};
-use crate::args::{self, Given, HostFlags, ModeName, SERVE_CHANGEABLE, SERVE_FIXED, is_listed};
-use crate::error::{Failure, Outcome};
+use crate::args::{self, Given, SERVE_CHANGEABLE, SERVE_FIXED, is_listed};
 
 /// The flags that the measurement of `bench machine` depends on.
 const OF_MEASUREMENT: &str = "plan model data label-column drop-column categories scale missing decimal classes \

@@ -2,18 +2,18 @@
 
 use serde_json::{Value, json};
 use windlass_common::plan::{Partition, Plan};
+use windlass_process::{Failure, Outcome};
 use windlass_report::format::compact_number;
+use windlass_runs::ModeName;
+use windlass_runs::evaluation::family::Family;
+use windlass_runs::work::{examples_in_epochs, examples_per_update};
 
-use super::budget::{Budget, EvaluateEvery, examples_in_epochs, examples_per_update};
+use super::budget::{Budget, EvaluateEvery};
 use super::data::Planned;
 use super::rules::{Scope, rule_of};
 use super::run_config::{RunConfig, Workload, workload};
 use super::{check_command, family, placeholders};
-use crate::args::{
-    self, CompareFlags, Given, LearningRate, ModeName, ModeSetting, ModeSpec, TrainingFlags, is_listed,
-};
-use crate::error::{Failure, Outcome};
-use crate::evaluation::family::Family;
+use crate::args::{self, CompareFlags, Given, LearningRate, ModeSetting, ModeSpec, TrainingFlags, is_listed};
 use crate::ui::format::with_commas;
 
 /// The default number of clients, if any mode is federated.

@@ -6,21 +6,19 @@ use std::sync::Arc;
 
 use windlass_common::exit::Exit;
 use windlass_common::plan::{EVALUATE_AT_ENDS, EVALUATE_NEVER, Fedavg, Goal, KEEP_ALL, Mode, Plan};
+use windlass_process::warning_names::with_name;
+use windlass_process::{Failure, OrExit, Outcome, remark_once, shell};
+use windlass_runs::evaluation::dataset::is_built_in;
+use windlass_runs::evaluation::family::RunData;
+use windlass_runs::evaluation::load_data;
+use windlass_runs::run_dir::{MODEL_FILE, PLAN_FILE, read_plan};
 use windlass_worker::data;
 
 use super::budget::warn_if_never_evaluated;
 use super::model_spec::ModelSpec;
 use super::run_config::{RunConfig, Workload, data_source, utf8};
-use super::settings::default_shards_per_server;
 use super::{family, federated, model_choice, privacy, recommender, rules};
-use crate::error::{Failure, OrExit, Outcome};
-use crate::evaluation::dataset::is_built_in;
-use crate::evaluation::family::RunData;
-use crate::evaluation::load_data;
-use crate::run_dir::{MODEL_FILE, PLAN_FILE, read_plan};
 use crate::ui::format::pluralize;
-use crate::ui::warning_names::with_name;
-use crate::ui::{remark_once, shell};
 
 /// A complete, checked plan.
 #[derive(Clone, Debug)]
@@ -85,7 +83,7 @@ impl RunConfig {
             false => self.specified_servers().unwrap_or(1),
         };
         plan.cluster.shards_per_server =
-            self.settings.cluster.shards_per_server.unwrap_or_else(|| default_shards_per_server(&plan));
+            self.settings.cluster.shards_per_server.unwrap_or_else(|| plan.default_shards_per_server());
         if let (Mode::Fedavg(fedavg), None) = (&plan.mode, federated::specified_rounds(self, script)) {
             let rounds = federated::rounds_for_epochs(&plan, fedavg);
             plan.mode = Mode::Fedavg(Fedavg { rounds, ..fedavg.clone() });

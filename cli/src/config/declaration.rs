@@ -3,13 +3,13 @@
 use windlass_common::codec::Codec;
 use windlass_common::plan::{Mode, Plan};
 use windlass_common::schedule::ScheduleShape;
+use windlass_process::{Failure, Outcome};
 
 use super::federated::cohort_of;
 use super::model_spec::ModelSpec;
 use super::rules::RULES;
 use super::run_config::RunConfig;
 use crate::args::{HostingFlag, is_listed};
-use crate::error::{Failure, Outcome};
 
 /// The flags that configure the servers' optimizer.
 const OPTIMIZER_FLAGS: [&str; 5] = ["optimizer", "lr", "weight-decay", "schedule", "warmup"];

@@ -2,6 +2,10 @@
 
 use windlass_common::exit::Exit;
 use windlass_common::plan::{CUSTOM_MODEL, FeatureScale, Model, Partition, Plan, Schema};
+use windlass_process::{Failure, OrExit, Outcome, remark_once, shell};
+use windlass_runs::evaluation::dataset;
+use windlass_runs::evaluation::scorer::Scorer;
+use windlass_runs::run_dir::model_file;
 use windlass_worker::data::{self, Dataset, Scaling, TextFiles};
 use windlass_worker::models::by_name;
 
@@ -10,12 +14,7 @@ use super::run_config::{RunConfig, data_source, utf8};
 use super::table::note_row_number;
 use super::{columns, model_choice, recommender};
 use crate::args::ScaleFlag;
-use crate::error::{Failure, OrExit, Outcome};
-use crate::evaluation::dataset;
-use crate::evaluation::scorer::Scorer;
-use crate::run_dir::model_file;
 use crate::ui::format::pluralize;
-use crate::ui::{remark_once, shell};
 
 impl RunConfig {
     /// Takes the features and their encoding from `--init-from`, and the classes unless a flag specifies them.

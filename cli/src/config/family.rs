@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use windlass_common::optimizer::Optimizer;
 use windlass_common::plan::{LocalWork, Plan};
+use windlass_process::{Failure, Outcome};
+use windlass_runs::evaluation::family::{Family, RunData};
 
 use super::run_config::RunConfig;
 use super::{hashed, hashed_defaults, learning_rate, recommender};
-use crate::error::{Failure, Outcome};
-use crate::evaluation::family::{Family, RunData};
 
 /// The default batch size of a worker.
 pub(super) const BATCH_SIZE: u32 = 64;

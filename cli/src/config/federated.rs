@@ -4,10 +4,11 @@ use windlass_common::plan::{
     Aggregation, COHORT_MAX, ClientWeighting, Clients, Fedavg, Heterogeneity, Hosting, LocalWork, Partition,
     Plan, ROUNDS_MAX, Sampler, StragglerWork,
 };
+use windlass_runs::ModeName;
 
 use super::model_spec::ModelSpec;
 use super::run_config::RunConfig;
-use crate::args::{HostingFlag, ModeName, OrInf, StragglerWorkFlag, TrainingFlags, WeightingFlag};
+use crate::args::{HostingFlag, OrInf, StragglerWorkFlag, TrainingFlags, WeightingFlag};
 
 /// The default fraction of `--clients` in a round (McMahan et al. 2017). Otherwise, the default is all clients.
 const FRACTION: f64 = 0.1;

@@ -7,6 +7,10 @@ use windlass_common::exit::Exit;
 use windlass_common::optimizer::{Ftrl, Optimizer};
 use windlass_common::plan::{HashedSchema, Partition, Plan};
 use windlass_common::schedule::ScheduleShape;
+use windlass_process::{Failure, OrExit, Outcome, remark_once};
+use windlass_runs::evaluation::family::RunData;
+use windlass_runs::evaluation::memo::Memo;
+use windlass_runs::evaluation::{HashedScorer, client_rows};
 use windlass_worker::data::hashed::{SquaredNorms, decompression_factor, part_size};
 use windlass_worker::hashed::part_count;
 use windlass_worker::models::HashedModel;
@@ -15,12 +19,7 @@ use super::hashed_defaults::{self, DataShape};
 use super::recommender;
 use super::run_config::{RunConfig, data_source, utf8};
 use crate::args::{MissingFlag, ScaleFlag};
-use crate::error::{Failure, OrExit, Outcome};
-use crate::evaluation::family::RunData;
-use crate::evaluation::memo::Memo;
-use crate::evaluation::{HashedScorer, client_rows};
 use crate::ui::format::{pluralize, with_commas};
-use crate::ui::remark_once;
 
 /// The default of `--hash-bits`, as in Vowpal Wabbit.
 pub(super) const HASH_BITS: u32 = 18;

@@ -4,6 +4,9 @@ use std::path::Path;
 
 use windlass_common::exit::Exit;
 use windlass_common::plan::{HashedSchema, Partition, Plan};
+use windlass_process::{Failure, OrExit, Outcome, remark_once, shell};
+use windlass_runs::evaluation::SAMPLE_ROWS_MAX;
+use windlass_runs::evaluation::memo::Memo;
 use windlass_worker::data::hashed::{LabelKind, Scan, digest, scan};
 use windlass_worker::data::{
     ColumnKind, DataError, Extent, FileKind, Hashing, InferredColumn, TextFiles, preview_names,
@@ -13,11 +16,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::run_config::RunConfig;
 use super::table::{Table, list, note_if_named_like_ids, note_row_number, select_all, warn_if_similar};
 use crate::args::{ScaleFlag, Task};
-use crate::error::{Failure, OrExit, Outcome};
-use crate::evaluation::SAMPLE_ROWS_MAX;
-use crate::evaluation::memo::Memo;
 use crate::ui::format::{pluralize, with_commas};
-use crate::ui::{remark_once, shell};
 
 /// Without a test file, one row in this many is held out, up to a limit.
 const TEST_ONE_IN: u64 = 6;

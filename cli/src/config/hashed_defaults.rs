@@ -4,9 +4,8 @@
 
 use windlass_common::optimizer::Optimizer;
 use windlass_common::plan::Plan;
+use windlass_process::Outcome;
 use windlass_worker::models::HashedModel;
-
-use crate::error::Outcome;
 
 /// A large file gets one epoch, because rare ids overfit in the second. A small one gets more, up to so many examples.
 const EXAMPLES_MIN: u64 = 64_000;

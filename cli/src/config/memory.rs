@@ -6,10 +6,10 @@ use windlass_common::codec::Codec;
 use windlass_common::exit::Exit;
 use windlass_common::ids::ShardId;
 use windlass_common::plan::{Cadence, Mode, Plan, ShareStrategy};
+use windlass_process::{OrExit, Outcome};
 use windlass_ps::{SNAPSHOT_BUDGET_BYTES, SNAPSHOTS_MAX, SNAPSHOTS_MIN};
 
 use super::ModelSpec;
-use crate::error::{OrExit, Outcome};
 use crate::ui::format::bytes;
 
 /// The program itself, its threads and batches.

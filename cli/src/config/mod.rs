@@ -15,6 +15,7 @@ mod hashed_data;
 mod hashed_defaults;
 mod learning_rate;
 mod memory;
+pub(crate) mod mnist;
 mod model_choice;
 mod model_spec;
 mod notes;
@@ -35,15 +36,14 @@ mod task;
 pub(crate) use aggregator::rule_argument;
 pub(crate) use budget::warn_if_never_evaluated;
 pub(crate) use commands::{check_command, command_line};
-pub(crate) use comparison::{Conditions, OF_SEVERAL_WORKERS, SCRIPT_LR};
+pub(crate) use comparison::{Conditions, SCRIPT_LR};
 pub(crate) use data::Planned;
 pub(crate) use family::lower_lr_flag;
 pub(crate) use memory::{Memory, MemoryFloor};
 pub(crate) use model_spec::ModelSpec;
 pub(crate) use rules::requires_script;
-pub(crate) use run_config::{RunConfig, Workload, built_in_name, script_name};
+pub(crate) use run_config::{RunConfig, Workload, built_in_name};
 pub(crate) use script_hints::ScriptHints;
-pub(crate) use settings::default_shards_per_server;
 
 #[cfg(test)]
 mod tests;

@@ -3,6 +3,7 @@
 use windlass_common::exit::Exit;
 use windlass_common::metric::{ACCURACY, AUC, LOG_LOSS, LOSS, RMSE};
 use windlass_common::plan::{Model, Partition, Plan};
+use windlass_process::{Failure, OrExit, Outcome, remark_once, shell};
 use windlass_worker::data::hashed::is_continuous;
 use windlass_worker::data::{ColumnKind, Data, Extent, FileKind, Hashing, check_input_shape};
 use windlass_worker::models::{HashedModel, by_name};
@@ -10,9 +11,7 @@ use windlass_worker::models::{HashedModel, by_name};
 use super::run_config::{DEFAULT_MODEL, RunConfig, Workload, data_source};
 use super::table::Table;
 use crate::args::Task;
-use crate::error::{Failure, OrExit, Outcome};
 use crate::ui::format::pluralize;
-use crate::ui::{remark_once, shell};
 
 /// Up to this many distinct numbers are plausible classes, such as ratings.
 const FEW_CLASSES: usize = 20;

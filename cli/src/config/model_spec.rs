@@ -8,8 +8,7 @@ use windlass_common::embedding::TableSpec;
 use windlass_common::exit::Exit;
 use windlass_common::layout::{Initializer, PARAMETERS_MAX, Variable};
 use windlass_common::plan::{Plan, ShareStrategy, UpdateRule};
-
-use crate::error::{Failure, Outcome};
+use windlass_process::{Failure, Outcome};
 
 /// What a custom workload trains. A script sends this as one line of JSON when it joins.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq)]

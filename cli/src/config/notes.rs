@@ -1,9 +1,9 @@
 //! Adjusts or points out settings that may not suit a run.
 
 use windlass_common::plan::{FeatureScale, Mode, Partition, Plan};
+use windlass_process::remark_once;
 
 use super::run_config::{DEFAULT_MODEL, RunConfig};
-use crate::ui::remark_once;
 
 /// A model needs roughly this many steps to converge on a small table.
 const STEPS_MIN: f64 = 200.0;

@@ -6,14 +6,15 @@ use windlass_common::plan::{
     Sampler, Schema, StaleGradientPolicy, SyncInterval, Training, WORKERS_MAX,
 };
 use windlass_common::schedule::{Schedule, ScheduleShape};
+use windlass_process::{Failure, OrExit, Outcome};
+use windlass_runs::ModeName;
 
 use super::family::BATCH_SIZE;
 use super::learning_rate::default_lr;
 use super::model_spec::ModelSpec;
 use super::run_config::{DEFAULT_MODEL, RunConfig};
 use super::{federated, privacy, rules};
-use crate::args::{MembershipFlag, ModeName, OrInf};
-use crate::error::{Failure, OrExit, Outcome};
+use crate::args::{MembershipFlag, OrInf};
 
 /// The default staleness bound of ssp.
 const STALENESS: u64 = 4;

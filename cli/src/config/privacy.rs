@@ -3,11 +3,10 @@
 use windlass_common::plan::{ClientPrivacy, ClientWeighting, Mode, Plan, UpdateRule};
 use windlass_common::privacy::noise_for;
 use windlass_common::records::PrivacySpent;
+use windlass_process::{Failure, Outcome, remark_once};
 
 use super::model_spec::ModelSpec;
 use crate::args::{Given, PrivacyFlags};
-use crate::error::{Failure, Outcome};
-use crate::ui::remark_once;
 
 /// Applies the flags to a plan that has its clients and its cohort. Without `--dp-noise`, the noise is a placeholder
 /// until [`complete`] has run.

@@ -1,10 +1,10 @@
 //! Adapts a run's plan to a script that has opened a `torch.distributed` process group.
 
 use windlass_common::plan::{CUSTOM_MODEL, Cadence, Membership, Model, Plan, ProcessGroup};
+use windlass_process::{Failure, Outcome};
 
 use super::model_spec::ModelSpec;
 use super::run_config::RunConfig;
-use crate::error::{Failure, Outcome};
 
 const OWN_CHECKPOINTS: &str = "the script saves and loads its own checkpoints";
 /// The flags that would have no effect, and why.

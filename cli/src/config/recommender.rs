@@ -5,6 +5,10 @@ use std::path::Path;
 use windlass_common::exit::Exit;
 use windlass_common::optimizer::Optimizer;
 use windlass_common::plan::{Mode, Model, Plan, RatingColumns, RatingScale, RatingSchema};
+use windlass_process::{Failure, OrExit, Outcome, remark_once};
+use windlass_runs::evaluation::ratings::RatingScorer;
+use windlass_runs::evaluation::recommender::{columns_in, note_columns};
+use windlass_runs::run_dir::{PLAN_FILE, read_plan};
 use windlass_worker::data::ratings::{
     RatingData, RatingReader, Ratings, TestRatings, rating_files, read_header,
 };
@@ -12,12 +16,7 @@ use windlass_worker::models::MatrixFactorization;
 
 use super::run_config::{LR_FACTOR_MAX, RunConfig, utf8};
 use super::table::note_other_files;
-use crate::error::{Failure, OrExit, Outcome};
-use crate::evaluation::ratings::RatingScorer;
-use crate::evaluation::recommender::{columns_in, note_columns};
-use crate::run_dir::{PLAN_FILE, read_plan};
 use crate::ui::format::pluralize;
-use crate::ui::remark_once;
 
 /// The default batch size. A rating is so cheap that smaller batches would spend their time on round trips.
 pub(super) const BATCH_SIZE: u32 = 256;

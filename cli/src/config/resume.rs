@@ -2,15 +2,15 @@
 
 use windlass_common::exit::Exit;
 use windlass_common::plan::{CUSTOM_MODEL, Fedavg, Membership, Mode, Partition, Plan};
+use windlass_process::{Failure, OrExit, Outcome};
+use windlass_runs::evaluation::dataset;
+use windlass_runs::evaluation::family::RunData;
+use windlass_runs::evaluation::scorer::ClientSplit;
 
 use super::data::{Planned, needs_its_workload};
 use super::rules::{self, OnResume, RULES, Rule, Scope};
 use super::run_config::{RunConfig, Workload};
 use super::{federated, privacy, process_group};
-use crate::error::{Failure, OrExit, Outcome};
-use crate::evaluation::dataset;
-use crate::evaluation::family::RunData;
-use crate::evaluation::scorer::ClientSplit;
 
 impl RunConfig {
     /// The plan with which a run resumes, before its data is loaded. Flags that the user omits keep the run's

@@ -1,6 +1,9 @@
 //! Defines, in one table, which workloads and modes each flag applies to, and what it means when a run resumes.
 
 use windlass_common::plan::{CUSTOM_MODEL, Fedavg, LocalWork, Membership, Mode, Plan};
+use windlass_process::{Failure, Outcome};
+use windlass_runs::ModeName;
+use windlass_runs::evaluation::family::Family;
 use windlass_worker::data::{OTHER_LABEL_COLUMNS, select_columns};
 use windlass_worker::models::HashedModel;
 
@@ -9,10 +12,7 @@ use super::hashed::HASH_BITS;
 use super::model_choice;
 use super::run_config::RunConfig;
 use super::table::select_all;
-use crate::args::{MembershipFlag, ModeName, OrInf, ScaleFlag, Task};
-use crate::error::{Failure, Outcome};
-use crate::evaluation::family::Family;
-
+use crate::args::{MembershipFlag, OrInf, ScaleFlag, Task};
 use ModeName::{Async, Batchsync, Fedasync, Fedavg as FedavgMode, Fedbuff, Softsync, Ssp, Sync};
 use OnResume::{Changes, Keeps, Rejected};
 use Workloads::{All, ClientOptimizer, Custom, Hashed, NoScript, Recommender, Script, ServerOptimizer};

@@ -1,24 +1,22 @@
 //! Holds the resolved settings of one run.
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 use std::hash::{BuildHasher, RandomState};
 use std::path::{Path, PathBuf};
 
 use windlass_common::codec::Codec;
 use windlass_common::plan::{CUSTOM_MODEL, Cadence, Checkpoints, LogRetention, Plan};
+use windlass_process::{Failure, Outcome, remark, shell};
 use windlass_ps::aggregator::rule::python;
+use windlass_runs::ModeName;
+use windlass_runs::run_dir::{read_plan, script_name};
 use windlass_worker::data::built_in::MNIST;
 use windlass_worker::data::is_table;
 
 use super::budget::Budget;
 use super::model_spec::ModelSpec;
 use super::placeholders;
-use crate::args::{
-    FlowerFlags, Given, LearningRate, LogFlag, MembershipFlag, ModeName, SourceFlags, TrainingFlags,
-};
-use crate::error::{Failure, Outcome};
-use crate::run_dir::read_plan;
-use crate::ui::{remark, shell};
+use crate::args::{FlowerFlags, Given, LearningRate, LogFlag, MembershipFlag, SourceFlags, TrainingFlags};
 
 /// The default learning rate grows with the number of gradients per step, up to this factor.
 pub(super) const LR_FACTOR_MAX: u32 = 4;
@@ -346,15 +344,6 @@ fn expand_diloco(settings: &mut TrainingFlags, given: &Given) {
             *codec = "int8".parse().expect("the codec exists");
         }
     }
-}
-
-/// A name for the runs of a command: its first argument that is a file or directory, or else its program.
-pub(crate) fn script_name(command: &[OsString]) -> String {
-    // A report can be made in another directory.
-    let is_script = |path: &Path| path.exists() || path.extension().is_some_and(|it| it == "py");
-    let word = command.iter().skip(1).find(|word| is_script(Path::new(word))).or(command.first());
-    let stem = word.and_then(|word| Path::new(word).file_stem()).and_then(OsStr::to_str).unwrap_or("script");
-    stem.chars().take(100).map(|c| if c.is_ascii_alphanumeric() || c == '_' { c } else { '-' }).collect()
 }
 
 fn is_plain(c: char) -> bool {

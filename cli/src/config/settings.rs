@@ -3,23 +3,20 @@
 use windlass_common::exit::Exit;
 use windlass_common::layout::{Layout, Variable};
 use windlass_common::optimizer::Optimizer;
-use windlass_common::placement::{BUCKET_SHARD_PARAMETERS_MIN, Placement, SHARDS_MAX};
+use windlass_common::placement::Placement;
 use windlass_common::plan::{
-    DecimalSeparator, POLYNOMIAL_EXPONENT, Partition, Plan, SERVERS_MAX, Schema, StalenessScaling, Topology,
+    DecimalSeparator, POLYNOMIAL_EXPONENT, Partition, SERVERS_MAX, Schema, StalenessScaling, Topology,
 };
+use windlass_process::{Failure, OrExit, Outcome};
+use windlass_runs::evaluation::family::Family;
 
 use super::family;
 use super::model_spec::ModelSpec;
 use super::run_config::RunConfig;
 use crate::args::{DecimalFlag, LearningRate, MembershipFlag, MissingFlag, OrInf};
-use crate::error::{Failure, OrExit, Outcome};
-use crate::evaluation::family::Family;
 
 /// The default number of servers, unless the nodes are known.
 const SERVERS: u32 = 2;
-/// The default number of buckets of a large model. Only the first bucket's push and the last one's reply have a link to
-/// themselves, so an exchange takes 9/8 of the time for one direction.
-const BUCKETS: u32 = 8;
 /// With fewer parameters, a further server costs more in messages than it saves in traffic.
 const PARAMETERS_PER_SERVER: u64 = 1 << 15;
 
@@ -151,15 +148,4 @@ impl RunConfig {
             && self.stored_plan.is_none()
             && self.server_nodes() == 0
     }
-}
-
-/// The number of shards per server if `--shards-per-server` is not given.
-pub(crate) fn default_shards_per_server(plan: &Plan) -> u32 {
-    // Collectives use both directions of a link with one shard, and a process group has no model yet.
-    if plan.is_averaging() || plan.is_process_group() {
-        return 1;
-    }
-    let servers = plan.cluster.shard_servers().max(1);
-    let per_server = plan.layout().map_or(0, |layout| layout.total()) / u64::from(servers);
-    (per_server / BUCKET_SHARD_PARAMETERS_MIN).min(BUCKETS.min(SHARDS_MAX / servers).into()).max(1) as u32
 }

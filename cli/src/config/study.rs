@@ -6,14 +6,13 @@ use windlass_common::plan::{
     KEEP_ALL, Membership, Mode, Partition, Plan, ROUNDS_MAX, SITES_MAX, Sampler, Study,
 };
 use windlass_common::schedule::ScheduleShape;
+use windlass_process::{Failure, OrExit, Outcome, remark};
+use windlass_runs::ModeName;
 
 use super::model_spec::ModelSpec;
 use super::run_config::{RunConfig, Workload};
-use super::settings::default_shards_per_server;
 use super::{check_command, privacy};
-use crate::args::{Given, ModeName, SERVE_CHANGEABLE, SERVE_FIXED, SERVE_ROOT_ONLY, ServeFlags, is_listed};
-use crate::error::{Failure, OrExit, Outcome};
-use crate::ui::remark;
+use crate::args::{Given, SERVE_CHANGEABLE, SERVE_FIXED, SERVE_ROOT_ONLY, ServeFlags, is_listed};
 
 /// Checks that every flag applies to a study, or to a combiner.
 pub(crate) fn check_flags(flags: &ServeFlags, given: &Given) -> Outcome<()> {
@@ -81,7 +80,7 @@ pub(crate) fn new_plan(
     if config.stored_plan.is_none() {
         plan.aggregation.rule = rule;
         plan.cluster.shards_per_server =
-            source.training.cluster.shards_per_server.unwrap_or(default_shards_per_server(&plan));
+            source.training.cluster.shards_per_server.unwrap_or(plan.default_shards_per_server());
     }
     script.map_or(Ok(()), |script| adopt_names(&mut plan, script))?;
     make_study(&mut plan)?;

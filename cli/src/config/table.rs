@@ -6,12 +6,10 @@ use std::path::{Path, PathBuf};
 
 use windlass_common::exit::Exit;
 use windlass_common::plan::Plan;
+use windlass_process::{Failure, OrExit, Outcome, remark_once, shell};
 use windlass_worker::data::{
     self, Extent, FileKind, Inference, Overview, TextFiles, find_similar_names, preview_names, select_columns,
 };
-
-use crate::error::{Failure, OrExit, Outcome};
-use crate::ui::{remark_once, shell};
 
 /// The most problems or columns that a message lists.
 const LISTED_MAX: usize = 20;

@@ -1,12 +1,12 @@
 //! Decides from the flags whether the label is a class or a number.
 
 use windlass_common::metric::RMSE;
+use windlass_process::{Failure, Outcome};
+use windlass_runs::evaluation::family::Family;
 use windlass_worker::models::HashedModel;
 
 use super::run_config::RunConfig;
 use crate::args::Task;
-use crate::error::{Failure, Outcome};
-use crate::evaluation::family::Family;
 
 impl RunConfig {
     /// The task that the flags ask for, or `None` if the labels decide.

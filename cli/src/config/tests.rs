@@ -11,11 +11,11 @@ use windlass_common::plan::{
     ShareStrategy, StalenessScaling,
 };
 use windlass_common::schedule::{Schedule, ScheduleShape};
+use windlass_process::Outcome;
 
 use super::rules::{OnResume, RULES};
 use super::*;
 use crate::args::{self, Command, SourceFlags};
-use crate::error::Outcome;
 use crate::testing::{script_plan, script_spec};
 
 fn config(flags: &str) -> RunConfig {

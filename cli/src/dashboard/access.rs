@@ -8,8 +8,7 @@ use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-
-use crate::error::{Failure, Outcome};
+use windlass_process::{Failure, Outcome};
 
 /// Pages may run only the dashboard's script and may not contact any other origin.
 const CONTENT_SECURITY_POLICY: &str =

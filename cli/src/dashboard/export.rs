@@ -1,18 +1,17 @@
 //! Creates TensorBoard event files from the logs of runs that have none.
 
-use std::fs;
-use std::io;
 use std::path::Path;
+use std::{fs, io};
 
 use windlass_common::exit::Exit;
 use windlass_common::plan::Plan;
+use windlass_process::{OrExit, Outcome};
+use windlass_runs::run_dir::logged::LoggedMetrics;
+use windlass_runs::run_dir::tensorboard::EventFile;
+use windlass_runs::run_dir::{COORDINATOR_FILE, PLAN_FILE, TENSORBOARD_FILE};
 
 use super::log::RunLog;
 use super::registry::run_directories;
-use crate::error::{OrExit, Outcome};
-use crate::run_dir::logged::LoggedMetrics;
-use crate::run_dir::tensorboard::EventFile;
-use crate::run_dir::{COORDINATOR_FILE, PLAN_FILE, TENSORBOARD_FILE};
 
 /// Writes the missing event files of the runs in `root`, and returns their number.
 ///
@@ -26,7 +25,7 @@ pub(crate) fn export_tensorboard(root: &Path) -> Outcome<u32> {
         if file.exists() || directory.join(COORDINATOR_FILE).exists() {
             continue;
         }
-        let plan = match crate::run_dir::read_plan(&directory.join(PLAN_FILE)) {
+        let plan = match windlass_runs::run_dir::read_plan(&directory.join(PLAN_FILE)) {
             Ok(plan) => plan,
             Err(error) => {
                 tracing::warn!("skipping a run: {}", error.message());
@@ -59,8 +58,9 @@ fn write(directory: &Path, plan: &Plan) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use windlass_runs::run_dir::{EVENTS_FILE, SUMMARY_FILE};
+
     use super::*;
-    use crate::run_dir::{EVENTS_FILE, SUMMARY_FILE};
     use crate::testing::plan_of_model;
 
     #[test]

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use windlass_common::wire::{Phase, Profile, Status, WorkerStatus};
+use windlass_runs::run_dir::COORDINATOR_FILE;
+use windlass_runs::run_dir::discovery::RunAddress;
 use windlass_worker::observer::{Observer, StatusEvent};
 
-use crate::run_dir::COORDINATOR_FILE;
-use crate::run_dir::discovery::RunAddress;
 use crate::ui::pace::Pace;
 
 /// The subscription ends when the run has not been requested for this long.

@@ -8,12 +8,12 @@ use windlass_common::plan::{Mode, Plan};
 use windlass_common::records::{COMPLETED, CurvePoint, Evaluation, Event, EventLine, PushRecord, Summary};
 use windlass_common::wire::Site;
 use windlass_report::live::{EventMarker, LivePoint, RunPosition};
+use windlass_runs::run_dir::metrics::EvaluationLog;
+use windlass_runs::run_dir::tail::{Tail, parse_unless_push};
+use windlass_runs::run_dir::{EVENTS_FILE, SUMMARY_FILE};
 
 use super::files::JsonFile;
 use super::rounds::Rounds;
-use crate::run_dir::metrics::EvaluationLog;
-use crate::run_dir::tail::{Tail, parse_unless_push};
-use crate::run_dir::{EVENTS_FILE, SUMMARY_FILE};
 
 /// Only this many recent markers are retained.
 const MARKS_MAX: usize = 100;

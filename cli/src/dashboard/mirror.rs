@@ -9,13 +9,11 @@ use windlass_common::exit::Exit;
 use windlass_common::plan::Plan;
 use windlass_common::records::{COMPLETED, Evaluation, Event, EventLine, Summary};
 use windlass_common::wire::{Status, StopReason, Validation};
-use windlass_process::unix_us;
+use windlass_process::{OrExit, Outcome, unix_us};
 use windlass_ps::{LastStatus, STATUS_FILE};
-
-use crate::error::{OrExit, Outcome};
-use crate::run_dir::metrics::MetricsWriter;
-use crate::run_dir::ranking::Ranking;
-use crate::run_dir::{self, EVENTS_FILE, PLAN_FILE, SUMMARY_FILE, summary};
+use windlass_runs::run_dir::metrics::MetricsWriter;
+use windlass_runs::run_dir::ranking::Ranking;
+use windlass_runs::run_dir::{self, EVENTS_FILE, PLAN_FILE, SUMMARY_FILE, summary};
 
 /// The local record of a remote run. It has only the rounds during which the viewer was connected.
 pub(super) struct RunMirror {

@@ -20,8 +20,8 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use windlass_common::exit::Exit;
+use windlass_process::{OrExit, Outcome};
 
-use crate::error::{OrExit, Outcome};
 use access::Access;
 pub(crate) use export::export_tensorboard;
 use registry::RunRegistry;

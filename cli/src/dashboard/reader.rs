@@ -13,6 +13,11 @@ use windlass_ps::{LastStatus, STATUS_FILE};
 use windlass_report::live::{
     LiveClient, LiveEvaluation, LiveRun, LiveStudy, LiveTable, LiveWorker, RunPosition, SavedModel,
 };
+use windlass_runs::run_dir::clients_file::{CLIENTS_FILE, ClientsFile, LISTED_MAX};
+use windlass_runs::run_dir::ranking::Ranking;
+use windlass_runs::run_dir::{
+    BEST_FILE, EVALUATIONS_FILE, EVENTS_FILE, PLAN_FILE, SUMMARY_FILE, read_plan, selects_on_test_set,
+};
 use windlass_study::{DEFAULT_RUN, run_directory};
 
 use super::feed::{LiveState, Sample, StatusFeed};
@@ -20,11 +25,6 @@ use super::files::{JsonFile, Stamp, stamp};
 use super::log::{History, RunLog};
 use super::{processes, sites};
 use crate::launcher::model_history;
-use crate::run_dir::clients_file::{CLIENTS_FILE, ClientsFile, LISTED_MAX};
-use crate::run_dir::ranking::Ranking;
-use crate::run_dir::{
-    BEST_FILE, EVALUATIONS_FILE, EVENTS_FILE, PLAN_FILE, SUMMARY_FILE, read_plan, selects_on_test_set,
-};
 
 /// Only this many recent models are listed. Older ones can still be downloaded.
 const MODELS_MAX: usize = 100;

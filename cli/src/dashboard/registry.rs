@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use windlass_runs::run_dir::{PLAN_FILE, RUNS};
 use windlass_study::StudyDirectory;
 
 use super::reader::{RunReader, RunSnapshot, run_name};
-use crate::run_dir::{PLAN_FILE, RUNS};
 
 /// The overview lists at most this many runs.
 const RUNS_MAX: usize = 50;

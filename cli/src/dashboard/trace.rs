@@ -8,11 +8,11 @@ use serde_json::{Value, json};
 use windlass_common::exit::Exit;
 use windlass_common::ids::ShardId;
 use windlass_common::wire::{Activity, ProfileSource, Span};
+use windlass_process::{Failure, OrExit, Outcome};
 use windlass_report::live::LiveRun;
 
 use super::reader::{RunReader, RunSnapshot};
 use super::registry::run_directories;
-use crate::error::{Failure, OrExit, Outcome};
 
 /// How long to wait for the first spans of an active run.
 const SPANS_TIMEOUT: Duration = Duration::from_secs(5);

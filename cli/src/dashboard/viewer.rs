@@ -4,18 +4,17 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use windlass_common::exit::Exit;
+use windlass_hosts::PrivateDirectory;
+use windlass_process::{Failure, OrExit, Outcome, remark};
+use windlass_runs::run_dir::RUNS;
+use windlass_runs::run_dir::discovery::RunDiscovery;
 use windlass_study::{Kind, Member, Via};
 use windlass_transport::Identity;
 use windlass_worker::client::ClientError;
 use windlass_worker::observer::{Observer, StatusEvent, StatusStream};
 
 use super::mirror::RunMirror;
-use crate::error::{Failure, OrExit, Outcome};
-use crate::hosts::PrivateDirectory;
 use crate::launcher::study::{failure, load_invitation};
-use crate::run_dir::RUNS;
-use crate::run_dir::discovery::RunDiscovery;
-use crate::ui::remark;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);

@@ -9,7 +9,10 @@ use tokio::time::Instant;
 use windlass_common::exit::{Exit, FailureKind};
 use windlass_common::plan::Plan;
 use windlass_common::records::{LauncherSummary, Summary};
-use windlass_process::CpuTicks;
+use windlass_hosts::{Hardware, note_small_buffers};
+use windlass_process::{CpuTicks, Failure, Outcome};
+use windlass_runs::evaluation::evaluator::{EvalBackend, EvalTiming};
+use windlass_runs::evaluation::family::OnAllCores;
 use windlass_transport::Identity;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -20,10 +23,6 @@ use super::rendezvous::NodeSpec;
 use super::signals::Interrupts;
 use super::supervisor::{Supervisor, until};
 use super::{finish, next_commands};
-use crate::error::{Failure, Outcome};
-use crate::evaluation::evaluator::{EvalBackend, EvalTiming};
-use crate::evaluation::family::OnAllCores;
-use crate::hosts::{Hardware, note_small_buffers};
 
 impl PreparedRun {
     /// Trains, evaluates the final model, and completes `summary.json`.

@@ -8,21 +8,20 @@ use windlass_common::exit::Exit;
 use windlass_common::metric::{AUC, Metric, RMSE};
 use windlass_common::plan::Plan;
 use windlass_common::records::{AccuracySpread, Evaluation, LauncherSummary, Metrics, Summary};
+use windlass_process::{Failure, OrExit, Outcome, remark, shell};
 use windlass_report::metric_label;
+use windlass_runs::run_dir::clients_file::{self, ClientsFile, LISTED_MAX};
+use windlass_runs::run_dir::metrics::MetricsWriter;
+use windlass_runs::run_dir::worker_validations::WorkerValidations;
+use windlass_runs::run_dir::{
+    BEST_FILE, CHECKPOINTS_DIRECTORY, LOGS, MODEL_FILE, model_file, privacy, script_result, summary,
+};
 use windlass_worker::models::EvalMetrics;
 
 use super::options::LaunchOptions;
 use super::supervisor::RunOutcome;
 use super::{json_lines, limit};
 use crate::config::Planned;
-use crate::error::{Failure, OrExit, Outcome};
-use crate::run_dir::clients_file::{self, ClientsFile, LISTED_MAX};
-use crate::run_dir::metrics::MetricsWriter;
-use crate::run_dir::worker_validations::WorkerValidations;
-use crate::run_dir::{
-    BEST_FILE, CHECKPOINTS_DIRECTORY, LOGS, MODEL_FILE, model_file, privacy, script_result, summary,
-};
-use crate::ui::{remark, shell};
 
 /// Describes the clients of a federated run for the dashboard, which does not load the data.
 pub(super) fn write_clients_file(planned: &Planned, directory: &Path) {
@@ -169,7 +168,7 @@ pub(super) fn set_test_metrics(launcher: &mut LauncherSummary, plan: &Plan, metr
 }
 
 fn add_launcher_fields(summary: &mut Summary, measured: LauncherSummary, options: &LaunchOptions) {
-    summary.version = Some(env!("WINDLASS_VERSION").to_owned());
+    summary.version = Some(crate::args::VERSION.to_owned());
     let first_step = summary.first_step_us.map(|us| UNIX_EPOCH + Duration::from_micros(us));
     // The first step of a resumed run precedes this launch.
     let startup = first_step.and_then(|first_step| first_step.duration_since(options.started).ok());

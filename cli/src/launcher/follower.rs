@@ -6,6 +6,10 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use windlass_common::exit::Exit;
 use windlass_common::plan::Plan;
+use windlass_hosts::hostname;
+use windlass_process::{Failure, OrExit, Outcome, remark};
+use windlass_runs::run_dir::last_status::has_completed_without;
+use windlass_runs::run_dir::{COORDINATOR_FILE, LOGS, PLAN_FILE, read_plan};
 use windlass_transport::Role;
 
 use super::children::Exited;
@@ -20,11 +24,6 @@ use super::script::{Script, ScriptOptions, ScriptWorkers};
 use super::signals::Interrupts;
 use super::supervisor::{or_never, until};
 use crate::config::RunConfig;
-use crate::error::{Failure, OrExit, Outcome, interrupted};
-use crate::hosts::hostname;
-use crate::run_dir::last_status::has_completed_without;
-use crate::run_dir::{COORDINATOR_FILE, LOGS, PLAN_FILE, read_plan};
-use crate::ui::remark;
 
 /// How long processes get to exit after SIGTERM, in addition to the time for the coordinator's final checkpoint.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
@@ -54,7 +53,7 @@ pub(crate) async fn follow(
     let result = tokio::select! {
         result = supervise(&mut processes, shared) => result,
         failure = too_large => Err(failure),
-        () = interrupts.next() => Err(interrupted()),
+        () = interrupts.next() => Err(Failure::interrupted()),
         result = shared::wait_for_summary(&directory), if shared.is_some() => result,
         failure = shared::wait_for_failure(&directory, launch_id), if shared.is_some() => Err(failure),
     };
@@ -109,7 +108,7 @@ async fn set_up(
         tokio::select! {
             ready = shared::wait_for_identity(directory, &node.rank, node.main_role(), within) => ready?,
             failure = shared::wait_for_failure(directory, node.rank.launch_id.as_deref()) => return Err(failure),
-            () = interrupts.next() => return Err(interrupted()),
+            () = interrupts.next() => return Err(Failure::interrupted()),
         }
         plan = config.resumed_draft(&read_plan(&directory.join(PLAN_FILE))?)?;
     } else {
@@ -206,7 +205,7 @@ async fn wait_for_script(processes: &mut Processes, node: &Node, interrupts: &mu
         let exited = tokio::select! {
             exited = processes.children.next_exit() => exited,
             () = sleep(EXIT_TIMEOUT) => continue,
-            () = interrupts.next() => return Err(interrupted()),
+            () = interrupts.next() => return Err(Failure::interrupted()),
         };
         if exited.role == role && !exited.status.success() && is_needed(processes) {
             let message = format!("{} after training; the run is complete", exited.message());
@@ -229,7 +228,9 @@ fn handle_exit(exited: Exited, processes: &mut Processes) -> Outcome<()> {
         ..ExitContext::default()
     };
     match on_exit(exited.role, exited.status, context) {
-        ExitAction::Fail(Exit::Interrupted) => Err(interrupted().with_details(vec![exited.message()])),
+        ExitAction::Fail(Exit::Interrupted) => {
+            Err(Failure::interrupted().with_details(vec![exited.message()]))
+        }
         ExitAction::Fail(exit) => {
             let failure = Failure::new(exit, exited.message()).with_details(exited.last_lines);
             Err(match &processes.script {

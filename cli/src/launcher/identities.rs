@@ -8,11 +8,10 @@ use std::path::{Path, PathBuf};
 
 use windlass_common::exit::Exit;
 use windlass_common::ids::{ServerId, WorkerId};
+use windlass_hosts::PrivateDirectory;
+use windlass_process::{OrExit, Outcome};
+use windlass_runs::run_dir;
 use windlass_transport::{Identity, Role, RunAuthority};
-
-use crate::error::{OrExit, Outcome};
-use crate::hosts::PrivateDirectory;
-use crate::run_dir;
 
 /// The directory within a shared run directory that holds the identities until the run is complete.
 pub(super) const SHARED_DIRECTORY: &str = "identities";

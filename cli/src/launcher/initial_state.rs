@@ -8,11 +8,11 @@ use windlass_common::exit::Exit;
 use windlass_common::ids::{Examples, Step};
 use windlass_common::plan::{Plan, Schema};
 use windlass_common::records::Summary;
+use windlass_process::{Failure, OrExit, Outcome};
 use windlass_ps::{InitialProgress, write_initial_checkpoint};
+use windlass_runs::run_dir::{CHECKPOINTS_DIRECTORY, MODEL_FILE, model_file};
 
 use super::script::Spool;
-use crate::error::{Failure, OrExit, Outcome};
-use crate::run_dir::{CHECKPOINTS_DIRECTORY, MODEL_FILE, model_file};
 use crate::ui::format::with_commas;
 
 /// The earlier result of a finished run that has been extended.

@@ -4,10 +4,9 @@ use std::time::UNIX_EPOCH;
 
 use serde::Serialize;
 use windlass_common::records::{Evaluation, Summary};
+use windlass_process::{Outcome, print};
 
 use super::options::LaunchOptions;
-use crate::error::Outcome;
-use crate::ui::print;
 
 #[derive(Serialize)]
 struct EvaluationLine<'a> {

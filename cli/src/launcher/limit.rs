@@ -3,9 +3,8 @@
 use windlass_common::plan::Plan;
 use windlass_common::records::{Summary, ThroughputLimit};
 use windlass_limit::{CachedCosts, cache_path, has_limit, links_pushes_per_s, load_costs};
-
-use crate::evaluation::dataset::is_built_in;
-use crate::evaluation::scorer::all_cores;
+use windlass_runs::evaluation::dataset::is_built_in;
+use windlass_runs::evaluation::scorer::all_cores;
 
 /// Whether `windlass bench machine` can measure a limit for this plan.
 pub(crate) fn is_measurable(plan: &Plan) -> bool {

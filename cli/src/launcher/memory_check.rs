@@ -5,12 +5,11 @@ use std::path::Path;
 
 use windlass_common::exit::Exit;
 use windlass_common::plan::Plan;
+use windlass_process::{Failure, Outcome, remark};
 
 use super::cgroup;
 use crate::config::{MemoryFloor, ModelSpec};
-use crate::error::{Failure, Outcome};
 use crate::ui::format::{bytes, pluralize};
-use crate::ui::remark;
 
 /// The memory of this node in bytes, including the swap space that this process may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -8,12 +8,10 @@ use std::time::Duration;
 
 use tokio::task::{JoinHandle, block_in_place};
 use windlass_common::plan::{Goal, Plan};
+use windlass_process::Outcome;
+use windlass_runs::run_dir::{BEST_FILE, MODEL_FILE, model_file};
 use windlass_transport::Identity;
 use windlass_worker::observer::{Observer, SnapshotReader, SnapshotResult};
-
-use crate::error::Outcome;
-use crate::run_dir::model_file;
-use crate::run_dir::{BEST_FILE, MODEL_FILE};
 
 /// The subdirectory of the run directory.
 const MODELS: &str = "models";
@@ -109,7 +107,7 @@ async fn follow(mut reader: SnapshotReader, plan: &Plan, models: &Path) -> bool 
 }
 
 fn write(models: &Path, name: &str, plan: &Plan, parameters: &mut [f32]) -> Outcome<()> {
-    crate::run_dir::create(models)?;
+    windlass_runs::run_dir::create(models)?;
     plan.result_schema().finish(&plan.model.variables, parameters);
     model_file::write(&models.join(name), plan, parameters)
 }

@@ -5,12 +5,11 @@ use std::path::Path;
 
 use windlass_common::exit::{Exit, FailureKind};
 use windlass_common::plan::Plan;
+use windlass_process::{Failure, shell};
 
 use super::options::LaunchOptions;
 use super::supervisor::RunOutcome;
 use crate::config::{RunConfig, lower_lr_flag};
-use crate::error::Failure;
-use crate::ui::shell;
 
 /// The hint of a run that has failed or was interrupted.
 pub(super) fn hints(

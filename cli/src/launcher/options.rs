@@ -4,11 +4,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use windlass_hosts::Cluster;
+use windlass_runs::evaluation::evaluator::EvalTiming;
+
 use super::rendezvous::Node;
 use crate::args::TrainFlags;
 use crate::config::Planned;
-use crate::evaluation::evaluator::EvalTiming;
-use crate::hosts::Cluster;
 
 /// How many times each process may be restarted, unless `--restarts` is given.
 const DEFAULT_RESTARTS: u32 = 2;

@@ -4,11 +4,9 @@ use std::path::Path;
 
 use windlass_common::exit::Exit;
 use windlass_common::plan::Plan;
+use windlass_process::{OrExit, Outcome, remark};
+use windlass_runs::evaluation::dataset;
 use windlass_worker::data::{is_pipe, save_pipe};
-
-use crate::error::{OrExit, Outcome};
-use crate::evaluation::dataset;
-use crate::ui::remark;
 
 /// Replaces each pipe in the plan with a file that has its contents.
 ///

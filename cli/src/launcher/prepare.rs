@@ -6,24 +6,22 @@ use windlass_common::exit::Exit;
 use windlass_common::metric::{ACCURACY, AUC, Metric};
 use windlass_common::plan::{Mode, Plan};
 use windlass_common::records::LauncherSummary;
+use windlass_process::{Failure, OrExit, Outcome, remark};
 use windlass_ps::aggregator::rule;
 use windlass_report::metric_label;
-use windlass_transport::CongestionControl;
-
-use super::initial_state::{self, InitialState};
-use super::memory_check;
-use super::options::{LaunchOptions, Start};
-use super::piped_data;
-use super::programs::Programs;
-use super::script::{Declared, ScriptOptions, ScriptWorkers};
-use super::signals::Interrupts;
-use crate::config::{ModelSpec, Planned, RunConfig, ScriptHints};
-use crate::error::{Failure, OrExit, Outcome};
-use crate::run_dir::{
+use windlass_runs::run_dir::{
     self, CHECKPOINTS_DIRECTORY, DECISIONS_FILE, MODEL_FILE, PLAN_FILE, RunLocation, aborted_start,
     discovery, script_result, summary,
 };
-use crate::ui::remark;
+use windlass_transport::CongestionControl;
+
+use super::initial_state::{self, InitialState};
+use super::options::{LaunchOptions, Start};
+use super::programs::Programs;
+use super::script::{Declared, ScriptOptions, ScriptWorkers};
+use super::signals::Interrupts;
+use super::{memory_check, piped_data};
+use crate::config::{ModelSpec, Planned, RunConfig, ScriptHints};
 
 /// A run that is ready for its servers. The workers of a script are already running.
 pub(crate) struct PreparedRun {
@@ -307,10 +305,10 @@ async fn check_resumable(directory: &Path) -> Outcome<()> {
 #[cfg(test)]
 mod tests {
     use windlass_common::ids::ServerId;
+    use windlass_runs::run_dir::discovery::RunDiscovery;
     use windlass_transport::{Endpoint, Limits, Role, RunAuthority};
 
     use super::*;
-    use crate::run_dir::discovery::RunDiscovery;
 
     async fn rejection(directory: &Path) -> (Exit, String) {
         let failure = check_resumable(directory).await.unwrap_err();

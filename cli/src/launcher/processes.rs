@@ -12,8 +12,12 @@ use tokio::time::Instant;
 use windlass_common::exit::Exit;
 use windlass_common::ids::{ServerId, WorkerId};
 use windlass_common::plan::Plan;
-use windlass_process::allocator_env_vars;
+use windlass_hosts::{Cluster, FIRST_PORT, PORTS, RemoteHost, UnnamedKeys, host_and_port};
+use windlass_process::{Failure, OrExit, Outcome, allocator_env_vars, shell};
 use windlass_ps::aggregator::rule::RuleSource;
+use windlass_runs::evaluation::family::Family;
+use windlass_runs::run_dir::discovery::RunDiscovery;
+use windlass_runs::run_dir::{OBSERVER_FILE, PLAN_FILE};
 use windlass_transport::{Identity, Role};
 use windlass_worker::client::{JoinOptions, Timeouts};
 
@@ -23,12 +27,6 @@ use super::programs::Programs;
 use super::rendezvous::{Node, NodeSpec, listen_ip};
 use super::restarts::Restarts;
 use super::script::{Admission, MODULES_VARIABLE, Script, ScriptWorkers};
-use crate::error::{Failure, OrExit, Outcome};
-use crate::evaluation::family::Family;
-use crate::hosts::{Cluster, FIRST_PORT, PORTS, RemoteHost, UnnamedKeys, host_and_port};
-use crate::run_dir::discovery::RunDiscovery;
-use crate::run_dir::{OBSERVER_FILE, PLAN_FILE};
-use crate::ui::shell;
 
 pub(super) const COORDINATOR: Role = Role::Server(ServerId(0));
 /// A server announces its address with this prefix on its first line of output. Users' scripts rely on it too.

@@ -4,9 +4,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use windlass_common::exit::Exit;
+use windlass_process::{Failure, Outcome};
 
 use crate::config::Workload;
-use crate::error::{Failure, Outcome};
 
 /// The executables that the launcher starts.
 #[derive(Clone, Debug)]

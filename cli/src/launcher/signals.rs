@@ -1,9 +1,7 @@
 //! Lets commands wait for Ctrl-C and other requests to stop.
 
 use windlass_common::exit::Exit;
-use windlass_process::ShutdownSignals;
-
-use crate::error::{OrExit, Outcome, interrupted};
+use windlass_process::{Failure, OrExit, Outcome, ShutdownSignals};
 
 /// The signals that ask the program to stop.
 pub(crate) struct Interrupts {
@@ -29,7 +27,7 @@ impl Interrupts {
 
     /// Fails if any earlier wait has received a signal.
     pub(crate) fn check(&self) -> Outcome<()> {
-        if self.has_arrived { Err(interrupted()) } else { Ok(()) }
+        if self.has_arrived { Err(Failure::interrupted()) } else { Ok(()) }
     }
 
     /// Waits for `work`.
@@ -39,7 +37,7 @@ impl Interrupts {
     pub(crate) async fn race<T>(&mut self, work: impl Future<Output = T>) -> Outcome<T> {
         tokio::select! {
             result = work => Ok(result),
-            () = self.next() => Err(interrupted()),
+            () = self.next() => Err(Failure::interrupted()),
         }
     }
 

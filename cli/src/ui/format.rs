@@ -2,14 +2,9 @@
 
 use ::time::{Duration, UtcDateTime};
 pub(crate) use windlass_report::format::{
-    bytes, duration as time, ellipsize, percent, pluralize, table_name, with_commas,
+    bytes, duration as time, ellipsize, percent, pluralize, rating, table_name, with_commas,
 };
 use windlass_report::layout::{Column, Grid};
-
-/// Formats a rating or its error with four decimals, or in scientific notation if that would lose its digits.
-pub(crate) fn rating(value: f64) -> String {
-    if value != 0.0 && value.abs() < 0.01 { format!("{value:.3e}") } else { format!("{value:.4}") }
-}
 
 /// Lays out a table. The first `left` columns are aligned to the left, and the others to the right.
 pub(crate) fn table<const N: usize>(

@@ -4,51 +4,6 @@ pub(crate) mod format;
 pub(crate) mod pace;
 pub(crate) mod privacy;
 pub(crate) mod progress;
-pub(crate) mod shell;
+pub(crate) mod report;
 pub(crate) mod summary;
 pub(crate) mod waits;
-pub(crate) mod warning_names;
-pub(crate) mod warnings;
-
-use std::collections::BTreeSet;
-use std::io::Write;
-use std::sync::{Mutex, PoisonError};
-
-use windlass_common::exit::Exit;
-use windlass_worker::data::Dataset;
-
-use crate::error::{OrExit, Outcome};
-
-/// Writes a result to standard output. A reader that closes it early, such as `head`, is not an error.
-pub(crate) fn print(text: &str) -> Outcome<()> {
-    let mut stdout = std::io::stdout().lock();
-    match stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()) {
-        Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => {
-            Err(error).or_fail(Exit::System, "could not write to standard output")
-        }
-        _ => Ok(()),
-    }
-}
-
-/// Writes a line to standard error, unless it is a warning that the user has silenced. A write error is ignored.
-pub(crate) fn remark(text: &str) {
-    if text.strip_prefix("warning: ").is_some_and(warning_names::is_ignored) {
-        return;
-    }
-    let _ = writeln!(std::io::stderr().lock(), "{text}");
-}
-
-/// As [`remark`], but skips repetitions. `windlass compare` loads the same data for each of its runs.
-pub(crate) fn remark_once(text: &str) {
-    static WRITTEN: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-    if WRITTEN.lock().unwrap_or_else(PoisonError::into_inner).insert(text.to_owned()) {
-        remark(text);
-    }
-}
-
-/// Prints the warnings from loading these datasets.
-pub(crate) fn warn_about<'a>(datasets: impl IntoIterator<Item = &'a Dataset>) {
-    for warning in datasets.into_iter().flat_map(Dataset::warnings) {
-        remark_once(&format!("warning: {warning}"));
-    }
-}

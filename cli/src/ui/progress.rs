@@ -8,15 +8,14 @@ use windlass_common::metric::{ACCURACY, AUC, LOSS, Metric};
 use windlass_common::plan::Plan;
 use windlass_common::records::{Evaluation, Metrics};
 use windlass_common::wire::{CheckpointStatus, Phase, Status, Validation};
-use windlass_process::unix_us;
+use windlass_process::warning_names::with_name;
+use windlass_process::{remark, unix_us};
 use windlass_report::{format_metric, metric_label};
+use windlass_runs::evaluation::evaluator::EvalEvent;
 
 use super::format::{bytes, percent, rating, time, with_commas};
 use super::pace::Pace;
-use super::remark;
 use super::summary::format_metrics;
-use super::warning_names::with_name;
-use crate::evaluation::evaluator::EvalEvent;
 
 /// The time between two plain lines.
 const LINE_INTERVAL: Duration = Duration::from_secs(2);

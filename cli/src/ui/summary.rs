@@ -22,20 +22,6 @@ pub(crate) fn format_metrics(metrics: &Metrics) -> String {
         .join(", ")
 }
 
-/// A warning if steps took so much longer than `--step-time` that the run's timings are misleading.
-pub(crate) fn overrun_warning(summary: &Summary) -> Option<String> {
-    let overruns = summary.step_time_distortion()?;
-    let count = match overruns.overruns {
-        0 => String::new(),
-        count => format!(" ({} of {} overran it)", with_commas(count), with_commas(overruns.steps)),
-    };
-    Some(format!(
-        "steps took {:.0}% longer than --step-time specifies{count}, so the timings reflect this machine; \
-         raise --step-time or use fewer workers",
-        overruns.extra_fraction() * 100.0
-    ))
-}
-
 /// The main results of a run, as a table. `is_validated` says that it was evaluated on a validation set.
 pub(crate) fn format_summary(summary: &Summary, is_validated: bool) -> String {
     let quality = quality(summary, if is_validated { "validation" } else { "test" });
@@ -204,6 +190,7 @@ fn format_idle(idle: &[Option<f64>]) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use windlass_common::records::StepTimeOverruns;
+    use windlass_runs::reporting::overrun_warning;
 
     use super::*;
 

@@ -8,6 +8,9 @@ use windlass_common::problem::Problem;
 use crate::files::open_files_hint;
 use crate::message::sanitize_for_terminal;
 
+/// The result of a command, or of one of its steps.
+pub type Outcome<T> = Result<T, Failure>;
+
 /// Why a program failed.
 #[derive(Debug)]
 pub struct Failure {
@@ -43,6 +46,11 @@ impl Failure {
     /// Creates a failure for invalid command-line usage.
     pub fn usage(message: impl Into<String>) -> Self {
         Self::new(Exit::Usage, message)
+    }
+
+    /// The failure of a command that was stopped by Ctrl-C or SIGTERM.
+    pub fn interrupted() -> Self {
+        Self::new(Exit::Interrupted, "interrupted")
     }
 
     /// Adds a suggestion for how the user can fix the problem.

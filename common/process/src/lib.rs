@@ -1,5 +1,5 @@
-//! Process setup that all Windlass programs share: logging, exit codes, signals, and operating system
-//! settings.
+//! Process setup that all Windlass programs share: logging, exit codes, signals, the terminal, and operating
+//! system settings.
 //!
 //! - `configure_process` tunes the open file limit, the allocator and the scheduler. It must be called first,
 //!   because it may re-execute the program.
@@ -8,6 +8,7 @@
 //! - `ShutdownSignals` and `interrupted` wait for a request to shut down.
 
 mod clock;
+mod console;
 mod cpu_steal;
 mod failure;
 mod files;
@@ -15,7 +16,9 @@ mod listen;
 mod memory;
 mod message;
 mod scheduling;
+pub mod shell;
 mod shutdown_signals;
+pub mod warning_names;
 
 use std::io::{IsTerminal, Read, Write};
 use std::process::ExitCode;
@@ -26,8 +29,9 @@ use tracing_subscriber::util::SubscriberInitExt;
 use windlass_common::exit::Exit;
 
 pub use clock::unix_us;
+pub use console::{print, remark, remark_once};
 pub use cpu_steal::CpuTicks;
-pub use failure::{Failure, OrExit};
+pub use failure::{Failure, OrExit, Outcome};
 pub use files::raise_open_files_limit;
 pub use listen::listen_address;
 pub use memory::allocator_env_vars;

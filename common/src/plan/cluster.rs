@@ -38,6 +38,10 @@ pub struct Cluster {
     pub stall_deadline_s: u64,
 }
 
+/// The default of [`Cluster::join_deadline_s`].
+pub const JOIN_TIMEOUT_S: u64 = 60;
+/// The default of [`Cluster::rejoin_deadline_s`].
+pub const REJOIN_TIMEOUT_S: u64 = 30;
 /// The default of [`Cluster::lease_s`].
 pub const LEASE_S: u64 = 10;
 /// The default of [`Cluster::stall_deadline_s`].

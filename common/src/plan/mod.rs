@@ -35,7 +35,7 @@ pub use checkpoints::{
     CADENCE_SECONDS_MAX, Cadence, Checkpoints, KEEP_ALL, KEEP_MAX, ParseCadenceError,
     final_checkpoint_timeout_s,
 };
-pub use cluster::{Cluster, LEASE_S, STALL_TIMEOUT_S};
+pub use cluster::{Cluster, JOIN_TIMEOUT_S, LEASE_S, REJOIN_TIMEOUT_S, STALL_TIMEOUT_S};
 pub use federated::{
     CLIENTS_MAX, COHORT_MAX, ClientWeighting, Fedavg, Hosting, LocalWork, ROUNDS_MAX, Sampler, StragglerWork,
 };
@@ -64,7 +64,7 @@ use crate::ids::{Examples, Step, WorkerId};
 use crate::layout::{Layout, LayoutError, Variable};
 use crate::metric::{self, Metric};
 use crate::optimizer::Optimizer;
-use crate::placement::{Placement, PlacementError};
+use crate::placement::{BUCKET_SHARD_PARAMETERS_MIN, Placement, PlacementError, SHARDS_MAX};
 use crate::schedule::Schedule;
 
 /// The current version of the plan's file format.
@@ -88,6 +88,9 @@ pub const WORKERS_MAX: u32 = 1024;
 pub const SERVERS_MAX: u32 = 128;
 /// The maximum number of shards per server. A worker has a stream to each shard.
 pub const SHARDS_PER_SERVER_MAX: u32 = 32;
+/// The default number of buckets of a large model. Only the first bucket's push and the last one's reply have a link to
+/// themselves, so an exchange takes 9/8 of the time for one direction.
+const BUCKETS: u32 = 8;
 /// The maximum batch size per worker. Counts up to this limit are exact in f32.
 pub const BATCH_MAX: u32 = 1 << 24;
 /// The maximum number of examples processed for one push, including repetitions.
@@ -474,6 +477,17 @@ impl Plan {
         let plan: Self = toml::from_str(text).map_err(unreadable)?;
         plan.check()?;
         Ok(plan)
+    }
+
+    /// The number of shards per server if `--shards-per-server` is not given.
+    pub fn default_shards_per_server(&self) -> u32 {
+        // Collectives use both directions of a link with one shard, and a process group has no model yet.
+        if self.is_averaging() || self.is_process_group() {
+            return 1;
+        }
+        let servers = self.cluster.shard_servers().max(1);
+        let per_server = self.layout().map_or(0, |layout| layout.total()) / u64::from(servers);
+        (per_server / BUCKET_SHARD_PARAMETERS_MIN).min(BUCKETS.min(SHARDS_MAX / servers).into()).max(1) as u32
     }
 
     /// Whether the run trains a built-in model that predicts a number instead of a class.

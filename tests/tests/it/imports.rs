@@ -17,23 +17,16 @@ use syn::visit::{self, Visit};
 use syn::{ItemImpl, ItemMod, ItemUse, UseTree, Visibility};
 
 /// Pairs of a crate's source directory and the subdirectory within it that must be free of import cycles.
-const ACYCLIC_DIRECTORIES: [(&str, &str); 4] =
-    [("ps/src", ""), ("worker/src", "client/"), ("common/transport/src", ""), ("cli/src", "")];
+const ACYCLIC_DIRECTORIES: [(&str, &str); 5] = [
+    ("ps/src", ""),
+    ("worker/src", "client/"),
+    ("common/transport/src", ""),
+    ("cli/src", ""),
+    ("hosts/src", ""),
+];
 
 /// The layers of the CLI, from highest to lowest. Each layer may use only the layers after it.
-const CLI_LAYERS: [&str; 11] = [
-    "commands",
-    "dashboard",
-    "launcher",
-    "hosts",
-    "reporting",
-    "config",
-    "args",
-    "ui",
-    "evaluation",
-    "run_dir",
-    "error",
-];
+const CLI_LAYERS: [&str; 6] = ["commands", "dashboard", "launcher", "config", "args", "ui"];
 
 #[test]
 fn files_have_no_import_cycles() {

@@ -14,10 +14,10 @@ use windlass_checkpoint::{
 use windlass_common::exit::Exit;
 use windlass_common::layout::Layout;
 use windlass_common::plan::Plan;
+use windlass_process::{Failure, OrExit, Outcome};
+use windlass_runs::run_dir::{CHECKPOINTS_DIRECTORY, MODEL_FILE, PLAN_FILE, model_file};
 
 use crate::args::{CheckpointCommand, ExportFlags, VerifyFlags};
-use crate::error::{Failure, OrExit, Outcome};
-use crate::run_dir::{CHECKPOINTS_DIRECTORY, MODEL_FILE, PLAN_FILE, model_file};
 use crate::ui::format::{bytes, pluralize, timestamp, with_commas};
 
 /// Runs `windlass checkpoint`.
@@ -27,7 +27,9 @@ use crate::ui::format::{bytes, pluralize, timestamp, with_commas};
 pub(crate) async fn run(command: CheckpointCommand) -> Outcome<()> {
     match &command {
         CheckpointCommand::Now(flags) => now::run(flags).await,
-        CheckpointCommand::List(place) => block_in_place(|| crate::ui::print(&table(&open(&place.place)?)?)),
+        CheckpointCommand::List(place) => {
+            block_in_place(|| windlass_process::print(&table(&open(&place.place)?)?))
+        }
         CheckpointCommand::Verify(flags) => block_in_place(|| verify(flags)),
         CheckpointCommand::Export(flags) => block_in_place(|| export(flags)),
     }
@@ -130,7 +132,7 @@ fn verify(flags: &VerifyFlags) -> Outcome<()> {
             Ok(checkpoint) => {
                 let manifest = checkpoint.manifest();
                 let size = bytes(manifest.bytes() as f64);
-                crate::ui::print(&format!(
+                windlass_process::print(&format!(
                     "checkpoint {number} is valid: {}, {size}\n",
                     pluralize(manifest.files.len() as u64, "file")
                 ))?;
@@ -156,7 +158,7 @@ fn complete_numbers(store: &Arc<dyn Store>) -> Outcome<Vec<u64>> {
     for listed in list(&**store).map_err(store_failure)? {
         match listed.condition {
             CheckpointCondition::Unfinished { .. } => {
-                crate::ui::remark(&format!(
+                windlass_process::remark(&format!(
                     "note: skipping {}, which is incomplete",
                     directory_name(listed.number)
                 ));
@@ -211,7 +213,7 @@ fn export(flags: &ExportFlags) -> Outcome<()> {
     }
     let final_model = Path::new(&flags.place.place).join(MODEL_FILE);
     if final_model.exists() {
-        crate::ui::remark(&format!(
+        windlass_process::remark(&format!(
             "note: the run has finished, and its final model is {}",
             final_model.display()
         ));
@@ -223,7 +225,7 @@ fn export(flags: &ExportFlags) -> Outcome<()> {
     };
     let (plan, layout) = write(&store, &checkpoint, &flags.to)?;
     let manifest = checkpoint.manifest();
-    crate::ui::print(&format!(
+    windlass_process::print(&format!(
         "exported checkpoint {} of {} to {}: {}, {}, trained on {}\n",
         manifest.number,
         plan.name,
@@ -234,7 +236,7 @@ fn export(flags: &ExportFlags) -> Outcome<()> {
     ))?;
     if plan.has_tables() {
         let count = pluralize(plan.model.tables.len() as u64, "embedding table");
-        crate::ui::print(&format!("exported {count} to {}\n", tables.display()))?;
+        windlass_process::print(&format!("exported {count} to {}\n", tables.display()))?;
     }
     Ok(())
 }
@@ -242,7 +244,7 @@ fn export(flags: &ExportFlags) -> Outcome<()> {
 fn latest_valid(store: &Arc<dyn Store>) -> Outcome<Checkpoint> {
     let (found, skipped) = windlass_checkpoint::latest_valid(store).map_err(store_failure)?;
     for SkippedCheckpoint { number, reason } in &skipped {
-        crate::ui::remark(&format!("note: skipping checkpoint {number}, which is corrupt: {reason}"));
+        windlass_process::remark(&format!("note: skipping checkpoint {number}, which is corrupt: {reason}"));
     }
     found.ok_or_else(|| no_valid_checkpoint(store, &skipped))
 }

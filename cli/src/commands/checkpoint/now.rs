@@ -5,13 +5,13 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 use windlass_common::exit::Exit;
 use windlass_common::wire::{Phase, StopReason};
+use windlass_process::{Failure, OrExit, Outcome};
+use windlass_runs::run_dir::discovery::RunAddress;
 use windlass_worker::observer::{Observer, StatusEvent};
 
 use crate::args::RunFlags;
-use crate::error::{Failure, OrExit, Outcome};
 use crate::launcher::checkpoint_request::{CheckpointRequest, describe};
 use crate::launcher::signals::Interrupts;
-use crate::run_dir::discovery::RunAddress;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time allowed from connecting until the checkpoint is complete.
@@ -25,7 +25,7 @@ pub(super) async fn run(flags: &RunFlags) -> Outcome<()> {
     let mut interrupts = Interrupts::listen()?;
     let address = RunAddress::of(&flags.address, flags.identity.as_deref())?;
     let message = interrupts.race(save(&flags.address, &address)).await??;
-    crate::ui::print(&format!("{message}\n"))
+    windlass_process::print(&format!("{message}\n"))
 }
 
 async fn save(run: &str, address: &RunAddress) -> Outcome<String> {

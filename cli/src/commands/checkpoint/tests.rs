@@ -7,10 +7,10 @@ use windlass_checkpoint::{
     ByteSource, LocalStore, Manifest, SlicePart, shard_file, write_manifest, write_shard,
 };
 use windlass_common::layout::{Initializer, Variable};
+use windlass_runs::run_dir::model_file;
 
 use super::*;
 use crate::args::parse;
-use crate::run_dir::model_file;
 use crate::testing::plan_of_model;
 
 /// A run directory with checkpoints of 2 shards each.

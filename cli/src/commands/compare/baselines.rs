@@ -6,22 +6,21 @@ use windlass_common::ids::ClientId;
 use windlass_common::metric::Metric;
 use windlass_common::plan::{LocalWork, Plan};
 use windlass_common::records::Metrics;
+use windlass_process::{Failure, OrExit, Outcome, remark};
 use windlass_report::format::compact_number;
 use windlass_report::{Baseline, Outcome as RunStatus};
+use windlass_runs::evaluation::dataset;
+use windlass_runs::evaluation::family::Family;
+use windlass_runs::evaluation::scorer::{Scorer, all_cores, in_parallel};
+use windlass_runs::reporting::{Row, Run, RunRecord};
+use windlass_runs::run_dir;
 use windlass_worker::data::PartitionedDataset;
 use windlass_worker::emulation::Emulation;
 use windlass_worker::federated::LocalTraining;
 use windlass_worker::models::by_name;
 
 use super::setup::Setup;
-use crate::error::{Failure, OrExit, Outcome};
-use crate::evaluation::dataset;
-use crate::evaluation::family::Family;
-use crate::evaluation::scorer::{Scorer, all_cores, in_parallel};
 use crate::launcher::signals::Interrupts;
-use crate::reporting::{Row, Run, RunRecord};
-use crate::run_dir;
-use crate::ui::remark;
 
 const CACHE_FILE: &str = "baselines.json";
 

@@ -7,13 +7,12 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use ignore::{DirEntry, WalkBuilder};
+use windlass_process::{Outcome, remark};
 use windlass_report::format::join_list;
 use windlass_report::inheritance_warning;
+use windlass_runs::reporting::RunRecord;
 
 use super::setup::Setup;
-use crate::error::Outcome;
-use crate::reporting::RunRecord;
-use crate::ui::remark;
 
 /// The most entries that are examined in each directory tree, which may hold a dataset, and the most files that are named.
 const ENTRIES_MAX: usize = 200_000;

@@ -4,14 +4,13 @@ use std::collections::VecDeque;
 
 use regex_lite::{Captures, Regex};
 use windlass_common::metric::{ACCURACY, LOSS};
+use windlass_process::{Failure, Outcome, shell};
 use windlass_report::format::{compact_number, join_list};
+use windlass_runs::reporting::RunRecord;
+use windlass_runs::run_dir::transcript;
 
 use super::setup::Setup;
 use crate::config::ScriptHints;
-use crate::error::{Failure, Outcome};
-use crate::reporting::RunRecord;
-use crate::run_dir::transcript;
-use crate::ui::shell;
 
 /// How many lines of the script's output are shown, and how many characters of each.
 const LINES_MAX: usize = 6;
@@ -96,8 +95,9 @@ fn pattern_of(found: &Captures) -> String {
 
 #[cfg(test)]
 mod tests {
+    use windlass_runs::MetricPattern;
+
     use super::*;
-    use crate::args::MetricPattern;
 
     #[test]
     fn the_suggested_pattern_finds_the_held_out_metric() {

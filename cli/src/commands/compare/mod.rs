@@ -15,12 +15,12 @@ mod tuning;
 use std::sync::Arc;
 
 use windlass_common::exit::Exit;
+use windlass_hosts::Cluster;
+use windlass_process::{Failure, Outcome};
+use windlass_runs::reporting::{self, ReportInput, Row};
 
 use crate::args::{CompareFlags, Given};
-use crate::error::{Failure, Outcome};
-use crate::hosts::Cluster;
 use crate::launcher::signals::Interrupts;
-use crate::reporting::{self, Row, Study};
 use countdown::Countdown;
 use runner::Runner;
 use setup::Setup;
@@ -34,7 +34,7 @@ pub(super) async fn run(flags: CompareFlags, given: Given, cluster: Option<Arc<C
     setup.collection().check()?;
     let study = run_all(&setup, interrupts).await?;
     let comparison = interrupts.run_blocking(move || reporting::assemble(study)).await?;
-    reporting::write(&comparison, &setup.out)?;
+    crate::ui::report::write(&comparison, &setup.out)?;
     if let Some(cluster) = cluster {
         cluster.produces(&setup.out);
         interrupts.race(cluster.end_run()).await?;
@@ -48,7 +48,7 @@ pub(super) async fn run(flags: CompareFlags, given: Given, cluster: Option<Arc<C
     }
 }
 
-async fn run_all(setup: &Setup, interrupts: &mut Interrupts) -> Outcome<Study> {
+async fn run_all(setup: &Setup, interrupts: &mut Interrupts) -> Outcome<ReportInput> {
     let trial_length = setup.trial_epochs(&setup.groups[0]) / setup.groups[0].epochs();
     let countdown = Countdown::new(rows::count(setup)?, tuning::expected_trials(setup), trial_length);
     let (mut runner, mut tuner) = (Runner::new(setup, countdown, interrupts), Tuner::default());
@@ -60,14 +60,15 @@ async fn run_all(setup: &Setup, interrupts: &mut Interrupts) -> Outcome<Study> {
     {
         return Err(failure);
     }
-    let mut study = Study {
+    let mut study = ReportInput {
+        version: crate::args::VERSION,
         rows,
         target: setup.flags.target,
         sweep: setup.sweep(),
         search: tuner.summary(),
         warnings: tuner.into_warnings(),
         shared_files: runner.independence.shared_files,
-        ..Study::default()
+        ..ReportInput::default()
     };
     if let Some(pooled) = pooled {
         match baselines::train(setup, pooled, interrupts).await {

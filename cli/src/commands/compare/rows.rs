@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 
 use windlass_common::plan::Mode;
+use windlass_process::Outcome;
+use windlass_runs::ModeName;
+use windlass_runs::reporting::{Row, Run, RunRecord};
 
 use super::countdown::Kind;
 use super::runner::Runner;
 use super::setup::{Candidate, Setup};
 use super::tuning::Tuned;
-use crate::args::ModeName;
-use crate::error::Outcome;
 use crate::launcher::experiment::Experiment;
-use crate::reporting::{Row, Run, RunRecord};
 
 /// A row of the report, with what it takes to run it.
 pub(super) struct PlannedRow<'a> {

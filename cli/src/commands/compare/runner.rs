@@ -4,18 +4,17 @@ use std::time::Instant;
 
 use windlass_common::exit::Exit;
 use windlass_common::metric::Metric;
+use windlass_process::{Failure, Outcome, remark};
 use windlass_report::{Outcome as RunStatus, RunResult, describe_metric};
+use windlass_runs::reporting::{MetricChoice, Run, RunRecord};
 
 use super::countdown::{Countdown, Kind};
 use super::independence::Independence;
 use super::missing_metric;
 use super::setup::Setup;
-use crate::error::{Failure, Outcome};
 use crate::launcher::experiment::{Experiment, ExperimentResult};
 use crate::launcher::signals::Interrupts;
-use crate::reporting::{MetricChoice, Run, RunRecord};
 use crate::ui::format::time;
-use crate::ui::remark;
 
 /// What a comparison has learned from its runs so far.
 pub(super) struct Runner<'a> {

@@ -4,17 +4,17 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use windlass_common::metric::Metric;
+use windlass_hosts::Cluster;
+use windlass_process::{Failure, Outcome};
 use windlass_report::Sweep;
+use windlass_runs::reporting::SINGLE_WORKER;
+use windlass_runs::run_dir::script_files::Collection;
+use windlass_runs::run_dir::{RUNS, script_name};
 
 use crate::args::{CompareFlags, Given, ModeSpec};
-use crate::config::{Conditions, built_in_name, script_name};
-use crate::error::{Failure, Outcome};
-use crate::hosts::Cluster;
+use crate::config::{Conditions, built_in_name};
 use crate::launcher::check_target_range;
 use crate::launcher::experiment::Experiment;
-use crate::reporting::SINGLE_WORKER;
-use crate::run_dir::RUNS;
-use crate::run_dir::script_files::Collection;
 
 /// The checked settings of a comparison.
 pub(super) struct Setup {

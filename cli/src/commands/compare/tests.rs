@@ -8,15 +8,15 @@ use windlass_common::exit::Exit;
 use windlass_common::plan::{Goal, Mode, Plan};
 use windlass_common::records::Summary;
 use windlass_common::schedule::ScheduleShape;
+use windlass_process::Outcome;
+use windlass_runs::reporting::settings;
+use windlass_runs::work::planned_examples;
 
 use super::setup::Setup;
 use super::{rows, tuning};
 use crate::args::{self, Command};
 use crate::config::RunConfig;
-use crate::config::budget::planned_examples;
-use crate::error::Outcome;
 use crate::launcher::experiment::Experiment;
-use crate::reporting::settings;
 
 const EXAMPLES: u64 = 1200;
 const ALL_MODES: &str = "--modes sync,async,ssp,softsync,batchsync,fedavg,fedbuff,fedasync";
@@ -58,7 +58,7 @@ impl Data {
     fn setup(&self, flags: &str) -> Outcome<Setup> {
         let parsed = args::parse(self.words("compare", flags));
         let (Command::Compare(flags), given) =
-            parsed.map_err(|e| crate::error::Failure::usage(e.to_string()))?
+            parsed.map_err(|e| windlass_process::Failure::usage(e.to_string()))?
         else {
             unreachable!()
         };
@@ -254,7 +254,7 @@ fn the_cases_cover_every_flag() {
     let flags = command.find_subcommand("compare").unwrap().get_arguments().filter_map(clap::Arg::get_long);
     let cases = TRAINING_FLAGS.iter().chain(&EMULATION_FLAGS).chain(&COMPARISON_FLAGS).chain(&REJECTED_FLAGS);
     // tests/python/test_hosts.py covers the flags that name hosts, or make a difference only there.
-    let of_hosts = args::HostFlags::NAMES.into_iter().chain(["no-shared-memory"]);
+    let of_hosts = windlass_hosts::HostFlags::NAMES.into_iter().chain(["no-shared-memory"]);
     // tests/python/test_file_layouts.py covers `--test-data`.
     assert_eq!(
         BTreeSet::from_iter(flags),
@@ -427,7 +427,7 @@ fn a_sweep_repeats_only_the_modes_that_its_flag_affects() {
 fn a_script_is_compared_with_fedavg_and_with_one_worker_on_all_the_data() {
     let plans = Data::new().plans("--partition shards:2 --server-lr 0.5 --evaluate-every 90 -- script");
     let describe = |plan: &Plan| {
-        let (mode, partition) = (args::ModeName::of(&plan.mode), &plan.clients.partition);
+        let (mode, partition) = (windlass_runs::ModeName::of(&plan.mode), &plan.clients.partition);
         format!(
             "{mode} {} {partition} {} {}",
             plan.cluster.workers, plan.schedule.rate, plan.training.evaluate_every
@@ -481,7 +481,7 @@ mod ci {
                 (format!("{modes} {context}"), format!("{modes} {}", with_flag(context, flag, value)));
             let mut changed = 0;
             for (before, after) in data.plans(&before).iter().zip(data.plans(&after)) {
-                let mode = args::ModeName::of(&after.mode);
+                let mode = windlass_runs::ModeName::of(&after.mode);
                 let alone = with_flag(context.split("--modes").next().unwrap(), flag, value);
                 let clients = if flag == "clients" { "" } else { "--clients 100" };
                 if data.train_accepts(&format!("--mode {mode} {alone} {clients}")) {

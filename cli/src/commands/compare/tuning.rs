@@ -4,16 +4,16 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use windlass_common::metric::{ACCURACY, LOSS, Metric};
+use windlass_process::Outcome;
 use windlass_report::{LearningRateChoice, LearningRateSearch, Outcome as RunStatus, find_crossing};
+use windlass_runs::ModeName;
+use windlass_runs::reporting::{Run, RunRecord, VALIDATION_PREFIX};
 
 use super::countdown::Kind;
 use super::runner::Runner;
 use super::search::{self, DECADE, HALF, Score, Search, Start, THIRD, Trial, shifted};
 use super::setup::{Candidate, Setup};
-use crate::args::ModeName;
-use crate::error::Outcome;
 use crate::launcher::experiment::Experiment;
-use crate::reporting::{Run, RunRecord, VALIDATION_PREFIX};
 
 /// By default, one in this many training examples is held out, up to a limit.
 const VALIDATION_PARTS: u64 = 5;

@@ -4,15 +4,15 @@ mod tables;
 
 use serde_json::json;
 use windlass_common::exit::Exit;
+use windlass_process::{Failure, OrExit, Outcome};
 use windlass_report::{Cost, Outcome as RunStatus, confidence_interval};
+use windlass_runs::reporting::RunRecord;
+use windlass_runs::{ModeName, run_dir};
 
-use crate::args::{Given, ModeName, OrInf, Paper, ReproduceFlags, default_training_flags};
+use crate::args::{Given, OrInf, Paper, ReproduceFlags, default_training_flags};
 use crate::config::{RunConfig, Workload};
-use crate::error::{Failure, OrExit, Outcome};
 use crate::launcher::experiment::Experiment;
 use crate::launcher::signals::Interrupts;
-use crate::reporting::RunRecord;
-use crate::run_dir;
 use crate::ui::format::{bytes, percent, pluralize, table, time, with_commas};
 use tables::Row;
 
@@ -44,7 +44,7 @@ pub(crate) async fn run(flags: ReproduceFlags) -> Outcome<()> {
     let mut interrupts = Interrupts::listen()?;
     let mut found = Vec::new();
     for (number, row) in rows.iter().enumerate() {
-        crate::ui::remark(&format!("cell {} of {}: {}", number + 1, rows.len(), row.name()));
+        windlass_process::remark(&format!("cell {} of {}: {}", number + 1, rows.len(), row.name()));
         let mut trials = Vec::new();
         for &lr in &grid {
             trials.push(attempt(&flags, row, lr, &mut interrupts).await?);
@@ -53,7 +53,7 @@ pub(crate) async fn run(flags: ReproduceFlags) -> Outcome<()> {
     }
     let text = report(&flags, &rows, &found);
     store(&flags, &rows, &found)?;
-    crate::ui::print(&text)
+    windlass_process::print(&text)
 }
 
 async fn attempt(flags: &ReproduceFlags, row: &Row, lr: f64, interrupts: &mut Interrupts) -> Outcome<Trial> {
@@ -75,7 +75,7 @@ async fn attempt(flags: &ReproduceFlags, row: &Row, lr: f64, interrupts: &mut In
             trials.problems.push(what.clone());
         }
         let cached = if finished.is_cached { " (cached)" } else { "" };
-        crate::ui::remark(&format!("  lr {lr}, seed {seed}: {what}{cached}"));
+        windlass_process::remark(&format!("  lr {lr}, seed {seed}: {what}{cached}"));
         trials.costs.push(result.at_target);
     }
     Ok(trials)

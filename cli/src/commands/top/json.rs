@@ -4,8 +4,7 @@ use serde::Serialize;
 use windlass_common::exit::Exit;
 use windlass_common::plan::Plan;
 use windlass_common::wire::Status;
-
-use crate::error::{OrExit, Outcome};
+use windlass_process::{OrExit, Outcome};
 
 /// The version of the format. It increases when a field is removed or changes meaning, but not when one is added.
 const FORMAT: u32 = 1;

@@ -12,13 +12,13 @@ use std::time::{Duration, Instant};
 use windlass_common::exit::Exit;
 use windlass_common::plan::{Cadence, Plan};
 use windlass_common::wire::{Phase, Status, StopReason};
+use windlass_process::{Failure, OrExit, Outcome};
+use windlass_runs::run_dir::discovery::RunAddress;
 use windlass_worker::client::ClientError;
 use windlass_worker::observer::{Observer, StatusEvent, StatusStream};
 
 use crate::args::TopFlags;
-use crate::error::{Failure, OrExit, Outcome, interrupted};
 use crate::launcher::signals::Interrupts;
-use crate::run_dir::discovery::RunAddress;
 use crate::ui::pace::Pace;
 use screen::{Size, render};
 use terminal::FullScreen;
@@ -117,7 +117,7 @@ impl Top {
             let received = tokio::select! {
                 received = receive => received?,
                 quit = wait_for_quit(&mut self.output) => return quit,
-                () = interrupts.next() => return Err(interrupted()),
+                () = interrupts.next() => return Err(Failure::interrupted()),
             };
             // Returning an error drops `self`, which restores the terminal before the error is printed.
             let update = match received {
@@ -160,11 +160,11 @@ impl Top {
     fn print(&mut self, status: &Status) -> Outcome<()> {
         let separator = if self.printed_at.replace(Instant::now()).is_some() { "\n" } else { "" };
         if let Output::Json = self.output {
-            return crate::ui::print(&format!("{}\n", json::line(status, &self.plan)?));
+            return windlass_process::print(&format!("{}\n", json::line(status, &self.plan)?));
         }
         let width = terminal::size().map_or(DEFAULT_WIDTH, |size| size.width);
         let lines = render(status, &self.plan, &self.pace, Size { width, height: 10_000 });
-        crate::ui::print(&format!("{separator}{}", terminal::to_text(&lines, terminal::use_color())))
+        windlass_process::print(&format!("{separator}{}", terminal::to_text(&lines, terminal::use_color())))
     }
 
     /// Prints the last status to the normal screen, where it stays visible, and reports how the run ended.
@@ -178,7 +178,7 @@ impl Top {
         let name = &self.plan.name;
         match stop {
             StopReason::Completed if matches!(self.output, Output::Json) => Ok(()),
-            StopReason::Completed => crate::ui::print(&format!("run {name} completed\n")),
+            StopReason::Completed => windlass_process::print(&format!("run {name} completed\n")),
             StopReason::Failed { reason, .. } => {
                 Err(Failure::new(Exit::Run, format!("run {name} failed: {reason}")))
             }
@@ -203,7 +203,7 @@ async fn wait_for_quit(output: &mut Output) -> Outcome<()> {
     loop {
         match screen.next_key().await {
             b'q' | b'Q' => return Ok(()),
-            CTRL_C => return Err(interrupted()),
+            CTRL_C => return Err(Failure::interrupted()),
             _ => {}
         }
     }

@@ -13,14 +13,14 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::{ChildStdin, Command};
 use tokio::sync::{mpsc, oneshot, watch};
 use windlass_common::exit::Exit;
+use windlass_hosts::{LocalProcess, RemoteEvent, RemoteHost};
+use windlass_process::{OrExit, Outcome};
+use windlass_runs::run_dir::transcript::{Transcript, TranscriptWriter};
 use windlass_transport::Role;
 
 use super::program::{Exited, Program, name_of};
 use super::rule_output::RuleOutput;
 use super::tail::{Lines, Tail};
-use crate::error::{OrExit, Outcome};
-use crate::hosts::{self, LocalProcess, RemoteEvent, RemoteHost};
-use crate::run_dir::transcript::{Transcript, TranscriptWriter};
 
 /// How long output is still read after the process exits. It takes longer only if another process has inherited
 /// the pipes.
@@ -147,7 +147,7 @@ fn start_remote(
     exits: mpsc::UnboundedSender<Exited>,
 ) -> Child {
     let Program { file, arguments, environment, socket, signal_scope, is_restart, .. } = program.clone();
-    let command = hosts::Command {
+    let command = windlass_hosts::Command {
         program: file.into(),
         arguments,
         environment,

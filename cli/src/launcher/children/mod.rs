@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 use tokio::sync::{mpsc, oneshot};
+use windlass_process::Outcome;
+use windlass_runs::run_dir::{self, LOGS};
 use windlass_transport::Role;
 
-use crate::error::Outcome;
-use crate::run_dir::{self, LOGS};
 use child::Child;
 pub(super) use program::{Exited, Program, describe_exit, name_of};
 

@@ -6,10 +6,9 @@ use std::path::PathBuf;
 use std::process::ExitStatus;
 
 use rustix::process::Signal;
+use windlass_hosts::{RemoteHost, SignalScope};
+use windlass_runs::run_dir::transcript::Transcript;
 use windlass_transport::Role;
-
-use crate::hosts::{RemoteHost, SignalScope};
-use crate::run_dir::transcript::Transcript;
 
 /// A program with its arguments.
 #[derive(Clone, Debug, Default)]

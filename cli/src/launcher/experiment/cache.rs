@@ -11,11 +11,9 @@ use serde_json::{Value, json};
 use windlass_checkpoint::file_digest;
 use windlass_common::exit::Exit;
 use windlass_common::plan::Plan;
+use windlass_process::{OrExit, Outcome, remark};
 use windlass_report::Outcome as RunStatus;
-
-use crate::error::{OrExit, Outcome};
-use crate::run_dir::{self, MODEL_FILE, PLAN_FILE, discovery, privacy, read_plan};
-use crate::ui::remark;
+use windlass_runs::run_dir::{self, MODEL_FILE, PLAN_FILE, discovery, privacy, read_plan};
 
 /// The file in a run directory that holds a [`Record`].
 const RECORD_FILE: &str = "outcome.json";

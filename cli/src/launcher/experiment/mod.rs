@@ -8,18 +8,17 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use windlass_common::exit::{Exit, FailureKind};
+use windlass_hosts::Cluster;
+use windlass_process::{Failure, OrExit, Outcome, remark};
 use windlass_report::Outcome as RunStatus;
+use windlass_runs::evaluation::evaluator::EvalTiming;
+use windlass_runs::run_dir;
+use windlass_runs::run_dir::script_files::{Collection, CollectionStep};
 
 use super::options::{LaunchOptions, OverlapRequest, Start};
 use super::prepare::prepare;
 use super::signals::Interrupts;
 use crate::config::RunConfig;
-use crate::error::{Failure, OrExit, Outcome};
-use crate::evaluation::evaluator::EvalTiming;
-use crate::hosts::Cluster;
-use crate::run_dir;
-use crate::run_dir::script_files::{Collection, CollectionStep};
-use crate::ui::remark;
 use cache::Key;
 use modules::ImportedModules;
 

@@ -7,9 +7,9 @@ use std::time::SystemTime;
 
 use tempfile::NamedTempFile;
 use windlass_common::exit::Exit;
+use windlass_process::{OrExit, Outcome};
 
 use super::cache::{FileHashes, hash_files};
-use crate::error::{OrExit, Outcome};
 
 /// Replaces the hash of a file that changed during the run. It matches no content.
 const CHANGED: &str = "changed during the run";

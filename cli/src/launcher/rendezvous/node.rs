@@ -8,15 +8,15 @@ use std::path::{Path, PathBuf};
 use windlass_common::exit::Exit;
 use windlass_common::ids::{ServerId, WorkerId};
 use windlass_common::plan::{Plan, Topology};
+use windlass_hosts::{host_and_port, hostname};
+use windlass_process::{Failure, OrExit, Outcome};
+use windlass_runs::run_dir::COORDINATOR_FILE;
 use windlass_transport::{CONGESTION_CONTROL_VARIABLE, CongestionControl, Identity, Role, is_local, notices};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::rank::{LocalRank, Rank};
 use super::shared;
-use crate::error::{Failure, OrExit, Outcome};
-use crate::hosts::{host_and_port, hostname};
 use crate::launcher::identities::{self, Identities};
-use crate::run_dir::COORDINATOR_FILE;
 
 /// How the ranks of a run find each other.
 #[derive(Clone, Debug)]

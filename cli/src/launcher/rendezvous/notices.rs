@@ -8,15 +8,15 @@ use std::time::Duration;
 use tokio::time::sleep;
 use windlass_common::ids::ServerId;
 use windlass_common::plan::Plan;
+use windlass_hosts::{Hardware, host_and_port, hostname, note_small_buffers};
+use windlass_process::remark_once;
+use windlass_runs::run_dir::read_plan;
 use windlass_transport::notices::{PLAN, TARGET_REACHED, UNANSWERED_PREFIX};
 use windlass_transport::{Endpoint, Identity, Limits, Role, TransportError};
 
 use super::node::{Node, Rendezvous};
 use super::shared::POLL_INTERVAL;
 use crate::config::RunConfig;
-use crate::hosts::{Hardware, host_and_port, hostname, note_small_buffers};
-use crate::run_dir::read_plan;
-use crate::ui::remark_once;
 
 /// How long the coordinator may take to answer before that is reported.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(8);

@@ -1,6 +1,6 @@
 //! Reads this process's rank from the environment variables that schedulers and MPI launchers set.
 
-use crate::error::{Failure, Outcome};
+use windlass_process::{Failure, Outcome};
 
 /// The variables of one way to start the same command many times.
 struct Scheduler {

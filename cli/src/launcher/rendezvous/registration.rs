@@ -5,13 +5,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
+use windlass_process::{Outcome, remark};
+use windlass_runs::run_dir::{self, PLAN_FILE, aborted_start, read_plan};
 
 use super::node::{Node, Rendezvous};
 use super::shared::{POLL_INTERVAL, refresh};
 use crate::config::RunConfig;
-use crate::error::Outcome;
-use crate::run_dir::{self, PLAN_FILE, aborted_start, read_plan};
-use crate::ui::remark;
 
 /// Holds a file for each rank, with the id of its launch and the name of its node.
 const DIRECTORY: &str = "rank-nodes";

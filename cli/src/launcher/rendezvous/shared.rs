@@ -8,12 +8,12 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 use windlass_common::exit::Exit;
 use windlass_common::records::{Decision, Summary};
+use windlass_process::{Failure, Outcome};
+use windlass_runs::run_dir::{self, DECISIONS_FILE, MODEL_FILE, SUMMARY_FILE, discovery, summary};
 use windlass_transport::Role;
 
 use super::rank::Rank;
-use crate::error::{Failure, Outcome};
 use crate::launcher::identities;
-use crate::run_dir::{self, DECISIONS_FILE, MODEL_FILE, SUMMARY_FILE, discovery, summary};
 
 /// How often the directory is checked.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(250);

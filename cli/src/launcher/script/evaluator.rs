@@ -11,14 +11,14 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::AbortHandle;
 use windlass_common::ids::TableId;
 use windlass_common::records::Metrics;
+use windlass_process::Outcome;
 use windlass_ps::{SNAPSHOT_BUDGET_BYTES, SNAPSHOTS_MAX, SNAPSHOTS_MIN};
+use windlass_runs::evaluation::evaluator::{EvalBackend, RowLookup};
 use windlass_transport::Role;
 
 use super::hello::Hello;
 use super::requests::Requests;
 use super::socket::{Connection, bind};
-use crate::error::Outcome;
-use crate::evaluation::evaluator::{EvalBackend, RowLookup};
 
 struct Request {
     command: Command,

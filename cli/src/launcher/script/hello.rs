@@ -7,11 +7,11 @@ use serde_json::json;
 use windlass_common::codec::Codec;
 use windlass_common::ids::WorkerId;
 use windlass_common::plan::{Cadence, Membership, Mode, Partition, Plan, ShareStrategy};
+use windlass_hosts::Hardware;
+use windlass_runs::ModeName;
 
 use super::options::ScriptOptions;
 use super::resources;
-use crate::args::ModeName;
-use crate::hosts::Hardware;
 use crate::launcher::options::OverlapRequest;
 
 /// The launcher's first message to a process.

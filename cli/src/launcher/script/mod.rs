@@ -35,6 +35,11 @@ use windlass_common::exit::Exit;
 use windlass_common::ids::WorkerId;
 use windlass_common::plan::{Plan, final_checkpoint_timeout_s};
 use windlass_common::wire::Validation;
+use windlass_hosts::{Hardware, RemoteHost, ScratchDirectory, SignalScope};
+use windlass_process::{Failure, OrExit, Outcome, remark_once};
+use windlass_runs::run_dir::script_files::OUTPUT;
+use windlass_runs::run_dir::transcript::Transcript;
+use windlass_runs::run_dir::{self, MODEL_FILE};
 use windlass_transport::Role;
 use windlass_worker::client::JoinOptions;
 use windlass_worker::loading::report_loading;
@@ -44,12 +49,6 @@ use super::programs::find_installed;
 use super::rendezvous::Node;
 use super::signals::Interrupts;
 use crate::config::{ModelSpec, ScriptHints, placeholders};
-use crate::error::{Failure, OrExit, Outcome, interrupted};
-use crate::hosts::{Hardware, RemoteHost, ScratchDirectory, SignalScope};
-use crate::run_dir::script_files::OUTPUT;
-use crate::run_dir::transcript::Transcript;
-use crate::run_dir::{self, MODEL_FILE};
-use crate::ui::remark_once;
 use evaluator::ScriptEvaluator;
 use hello::Hello;
 pub(crate) use options::ScriptOptions;
@@ -171,7 +170,7 @@ impl ScriptWorkers {
             let exited = tokio::select! {
                 declared = self.script.sockets.declared() => return Ok(declared),
                 exited = self.children.next_exit() => exited,
-                () = interrupts.next() => return Err(interrupted()),
+                () = interrupts.next() => return Err(Failure::interrupted()),
             };
             match exited.role {
                 role @ Role::Worker(worker) if self.script.wants_restart(role) => {

@@ -4,12 +4,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use windlass_common::ids::WorkerId;
+use windlass_hosts::{Cluster, RemoteHost};
+use windlass_runs::run_dir::MODEL_FILE;
 use windlass_transport::Role;
 
-use crate::hosts::{Cluster, RemoteHost};
 use crate::launcher::options::{LaunchOptions, OverlapRequest};
 use crate::launcher::rendezvous::{LocalRank, Node};
-use crate::run_dir::MODEL_FILE;
 
 /// What a script's processes need to know besides the plan.
 #[derive(Clone, Debug, Default)]

@@ -11,16 +11,15 @@ use serde::Deserialize;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use windlass_common::plan::Cluster;
-use windlass_common::wire::SetupCall;
-use windlass_common::wire::Validation;
+use windlass_common::wire::{SetupCall, Validation};
+use windlass_process::remark;
+use windlass_process::warning_names::is_ignored;
 use windlass_transport::Role;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::setup::{ScriptSetup, SetupRequest};
 use crate::config::ModelSpec;
 use crate::launcher::children::log_file;
-use crate::ui::remark;
-use crate::ui::warning_names::is_ignored;
 
 /// The most distinct warnings that are shown. A script could otherwise fill the terminal and the launcher's memory.
 const WARNINGS_MAX: usize = 1000;

@@ -2,9 +2,9 @@
 
 use std::ffi::OsString;
 
+use windlass_hosts::Hardware;
 use windlass_transport::Role;
 
-use crate::hosts::Hardware;
 use crate::launcher::rendezvous::LocalRank;
 use crate::ui::format::pluralize;
 

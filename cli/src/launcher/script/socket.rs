@@ -15,13 +15,13 @@ use windlass_common::exit::Exit;
 use windlass_common::ids::WorkerId;
 use windlass_common::layout::PARAMETERS_MAX;
 use windlass_common::plan::TEXT_BYTES_MAX;
+use windlass_process::{OrExit, Outcome};
 use windlass_transport::Role;
 
 use super::hello::Hello;
 use super::requests::{Request, Requests};
 use super::spool::Spool;
 use crate::config::ModelSpec;
-use crate::error::{OrExit, Outcome};
 
 /// A process's reply to [`Hello`]: a [`ModelSpec`], followed by its initial parameters as f32 and by its state.
 #[derive(Debug)]
@@ -263,10 +263,10 @@ impl<'a> Connection<'a> {
 mod tests {
     use serde_json::{Value, json};
     use tempfile::TempDir;
+    use windlass_runs::run_dir::LOGS;
 
     use super::*;
     use crate::launcher::script::ScriptOptions;
-    use crate::run_dir::LOGS;
     use crate::testing::script_plan;
 
     const WORKER: WorkerId = WorkerId(0);

@@ -18,11 +18,10 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 use windlass_common::exit::Exit;
+use windlass_process::{OrExit, Outcome, remark};
 
 use crate::args::WorkerProcessesFlags;
-use crate::error::{OrExit, Outcome};
 use crate::launcher::children::describe_exit;
-use crate::ui::remark;
 
 /// How long the others may run after a process has exited with an error. The cause may be one that is still printing
 /// its traceback, or one whose death has not been reported yet.

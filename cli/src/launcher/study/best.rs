@@ -9,13 +9,11 @@ use windlass_common::exit::Exit;
 use windlass_common::metric::Metric;
 use windlass_common::plan::Plan;
 use windlass_common::wire::Validation;
-
-use crate::error::{OrExit, Outcome};
-use crate::run_dir::ranking::Ranking;
-use crate::run_dir::validations::SiteResults;
-use crate::run_dir::{self, BEST_FILE, MODEL_FILE};
-use crate::ui::warnings::unreported_metric;
-use crate::ui::{remark, remark_once, shell};
+use windlass_process::{OrExit, Outcome, remark, remark_once, shell};
+use windlass_runs::evaluation::warnings::unreported_metric;
+use windlass_runs::run_dir::ranking::Ranking;
+use windlass_runs::run_dir::validations::SiteResults;
+use windlass_runs::run_dir::{self, BEST_FILE, MODEL_FILE};
 
 const CANDIDATES_DIRECTORY: &str = "candidates";
 

@@ -11,7 +11,10 @@ use tokio::time::{sleep, timeout};
 use windlass_common::exit::Exit;
 use windlass_common::plan::Plan;
 use windlass_common::wire::{Moments, RunState, SiteActivity};
+use windlass_process::{OrExit, Outcome, remark};
 use windlass_ps::study::pool_site_statistics;
+use windlass_runs::run_dir::received::{record_result, stored_result};
+use windlass_runs::run_dir::{self, BEST_FILE, MODEL_FILE, PLAN_FILE};
 use windlass_study::{Kind, Member, Offer, StudyDirectory, StudyError, run_directory};
 use windlass_worker::client::{JoinOptions, report_moments};
 
@@ -23,11 +26,7 @@ use super::uplink::Uplink;
 use super::{CONNECT_TIMEOUT, failure, load_invitation};
 use crate::args::{Given, ServeFlags};
 use crate::config::study::combiner_plan;
-use crate::error::{OrExit, Outcome};
 use crate::launcher::signals::Interrupts;
-use crate::run_dir::received::{record_result, stored_result};
-use crate::run_dir::{self, BEST_FILE, MODEL_FILE, PLAN_FILE};
-use crate::ui::remark;
 
 /// The subdirectory with the combiner's membership in the study above, and that study's final model.
 const UPSTREAM: &str = "upstream";

@@ -7,13 +7,13 @@ use tokio::time::{sleep, timeout};
 use windlass_common::exit::Exit;
 use windlass_common::plan::Plan;
 use windlass_common::wire::{RunResult, RunState, SiteActivity};
+use windlass_process::{OrExit, Outcome};
+use windlass_runs::run_dir::received::{record_result, stored_result};
+use windlass_runs::run_dir::{self, BEST_FILE, MODEL_FILE, PLAN_FILE};
 use windlass_study::{Member, StudyError};
 
 use super::{failure, local_tensors};
-use crate::error::{OrExit, Outcome};
 use crate::launcher::initial_state::PREVIOUS_MODEL_FILE;
-use crate::run_dir::received::{record_result, stored_result};
-use crate::run_dir::{self, BEST_FILE, MODEL_FILE, PLAN_FILE};
 
 /// A model that has arrived, but may still lack the local tensors.
 const DOWNLOAD_FILE: &str = "download.part";

@@ -12,11 +12,11 @@ use serde::{Deserialize, Serialize};
 use windlass_common::exit::Exit;
 use windlass_common::layout::{Initializer, Variable};
 use windlass_common::plan::{ShareStrategy, UpdateRule};
+use windlass_process::{Failure, OrExit, Outcome};
+use windlass_runs::run_dir::model_file::{self, STATE_TENSOR};
 
 use crate::config::ModelSpec;
-use crate::error::{Failure, OrExit, Outcome};
 use crate::launcher::script::Declared;
-use crate::run_dir::model_file::{self, STATE_TENSOR};
 
 /// The version of the metadata.
 const FORMAT: u32 = 1;

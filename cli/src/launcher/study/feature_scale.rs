@@ -2,12 +2,11 @@
 
 use windlass_common::plan::{Plan, Schema};
 use windlass_common::wire::{Moments, RunState, SiteActivity};
+use windlass_process::warning_names::with_name;
+use windlass_process::{Outcome, remark};
 use windlass_study::{Gate, Member};
 
 use super::setup::{agree_on_next, result_of};
-use crate::error::Outcome;
-use crate::ui::remark;
-use crate::ui::warning_names::with_name;
 
 /// Adds a site's moments to the masked sums: first its means, and then its variances around the pooled means.
 pub(super) async fn send_masked(member: &mut Member, plan: &Plan, own: &Moments) -> Outcome<()> {

@@ -6,6 +6,9 @@ use tokio::task::block_in_place;
 use windlass_common::exit::Exit;
 use windlass_common::plan::Plan;
 use windlass_common::wire::{RunResult, SiteActivity, Validation};
+use windlass_process::{Failure, OrExit, Outcome, remark};
+use windlass_runs::run_dir::received::stored_result;
+use windlass_runs::run_dir::{self, PLAN_FILE, model_file, read_plan};
 use windlass_study::Member;
 use windlass_worker::data::Dataset;
 use windlass_worker::federated::validation_metrics;
@@ -16,11 +19,7 @@ use super::setup::send_calls;
 use super::site_data::load_held_out;
 use super::trainer::Trainer;
 use crate::args::SiteFlags;
-use crate::error::{Failure, OrExit, Outcome};
-use crate::run_dir::received::stored_result;
-use crate::run_dir::{self, PLAN_FILE, model_file, read_plan};
 use crate::ui::format::pluralize;
-use crate::ui::remark;
 
 /// Holds the id of the result whose validation the server has acknowledged.
 const RECEIPT_FILE: &str = "validated";

@@ -10,9 +10,7 @@ use std::time::Duration;
 use safetensors::SafeTensors;
 use windlass_common::exit::Exit;
 use windlass_common::wire::{ModelChoice, RunResult, RunState};
-
-use crate::error::{OrExit, Outcome};
-use crate::ui::{remark_once, shell};
+use windlass_process::{OrExit, Outcome, remark_once, shell};
 
 const DIRECTORY: &str = "local";
 const LATEST_FILE: &str = "latest.safetensors";

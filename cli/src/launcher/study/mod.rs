@@ -37,11 +37,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use windlass_common::wire::RunResult;
+use windlass_process::{Failure, Outcome, print, remark, shell};
+use windlass_runs::run_dir::{BEST_FILE, MODEL_FILE};
 use windlass_study::{DEFAULT_RUN, Invitation, Kind, StudyError};
-
-use crate::error::{Failure, Outcome};
-use crate::run_dir::{BEST_FILE, MODEL_FILE};
-use crate::ui::{print, remark, shell};
 
 /// How long a worker tries to reach its server: a site waits for as long as it takes.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);

@@ -4,18 +4,18 @@ use std::path::{Path, PathBuf};
 
 use windlass_common::exit::Exit;
 use windlass_common::plan::Plan;
+use windlass_process::{Failure, OrExit, Outcome};
 use windlass_ps::aggregator::{AggregatorThread, rule};
+use windlass_runs::run_dir::{self, INITIAL_FILE, MODEL_FILE, PLAN_FILE, model_file};
 use windlass_study::Kind;
 
 use super::description::Description;
 use super::run_flags::RunFlags;
 use crate::args::ServeFlags;
 use crate::config::{privacy, study};
-use crate::error::{Failure, OrExit, Outcome};
 use crate::launcher::check_target_range;
 use crate::launcher::initial_state::{self, InitialState};
 use crate::launcher::signals::Interrupts;
-use crate::run_dir::{self, INITIAL_FILE, MODEL_FILE, PLAN_FILE, model_file};
 
 /// The plan of a new run, or that of an existing one with the settings that have changed. This writes nothing.
 pub(crate) fn plan(name: &str, run: &RunFlags) -> Outcome<Plan> {

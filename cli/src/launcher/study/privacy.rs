@@ -1,10 +1,10 @@
 //! Tells the organizer how much privacy a run and its study have spent.
 
 use windlass_common::plan::Plan;
+use windlass_process::remark;
+use windlass_runs::run_dir::privacy;
 
 use super::run_flags::RunFlags;
-use crate::run_dir::privacy;
-use crate::ui::remark;
 
 /// Reports the ε of a run that has ended in any way, and that of all runs together.
 pub(super) fn report_spent(run: &RunFlags, plan: &Plan) {

@@ -8,10 +8,10 @@ use windlass_common::metric::{ACCURACY, LOSS, Metric};
 use windlass_common::plan::Plan;
 use windlass_common::records::{Event, OUT_OF_EPOCHS};
 use windlass_common::wire::{Site, Status, Validation};
+use windlass_process::{remark, remark_once};
 use windlass_report::{format_metric, is_accuracy_or_loss, metric_label};
 
 use crate::ui::format::{percent, pluralize};
-use crate::ui::{remark, remark_once};
 
 /// The organizer is told what the study is waiting for once that has not changed for this long.
 const WAIT_REPORTED_AFTER: Duration = Duration::from_secs(2);

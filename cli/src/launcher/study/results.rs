@@ -11,17 +11,17 @@ use windlass_common::ids::Step;
 use windlass_common::plan::Plan;
 use windlass_common::records::{Evaluation, Event, EventLine, Summary};
 use windlass_common::wire::RunResult;
+use windlass_process::{OrExit, Outcome, remark};
 use windlass_ps::study::{ExportKind, StudyReport};
+use windlass_runs::run_dir::metrics::{EvaluationLog, MetricsWriter};
+use windlass_runs::run_dir::validations::{Validations, final_round};
+use windlass_runs::run_dir::{BEST_FILE, MODEL_FILE, model_file, summary};
 use windlass_study::{DEFAULT_RUN, Offer};
 
 use super::best::{BestModel, link};
 use super::description::Description;
-use crate::error::{OrExit, Outcome};
 use crate::launcher::finish::set_test_metrics;
-use crate::run_dir::metrics::{EvaluationLog, MetricsWriter};
-use crate::run_dir::validations::{Validations, final_round};
-use crate::run_dir::{BEST_FILE, MODEL_FILE, model_file, summary};
-use crate::ui::{privacy, remark};
+use crate::ui::privacy;
 
 /// The mean results of the models that a quorum has validated.
 pub(super) struct Results {

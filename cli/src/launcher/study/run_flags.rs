@@ -5,14 +5,13 @@ use std::path::{Path, PathBuf};
 
 use windlass_common::exit::Exit;
 use windlass_common::wire::{Presence, SiteActivity};
+use windlass_process::{Failure, OrExit, Outcome, remark};
 use windlass_ps::aggregator::rule::RuleSource;
+use windlass_runs::run_dir::{self, INITIAL_FILE};
 use windlass_study::{DEFAULT_RUN, ROSTER_FILE, Roster, StudyDirectory, run_directory};
 
 use super::failure;
 use crate::args::{self, Command, Given, SERVE_FIXED, ServeFlags, is_listed};
-use crate::error::{Failure, OrExit, Outcome};
-use crate::run_dir::{self, INITIAL_FILE};
-use crate::ui::remark;
 
 /// The flags of a run. It is written last when the run is created. A combiner has one for all runs.
 const FLAGS_FILE: &str = "serve.json";

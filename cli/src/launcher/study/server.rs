@@ -11,8 +11,11 @@ use tokio::task::{block_in_place, spawn_blocking};
 use windlass_common::exit::{Exit, FailureKind};
 use windlass_common::plan::{KEEP_ALL, Mode, Plan};
 use windlass_common::wire::{Moments, Status};
+use windlass_process::{Failure, OrExit, Outcome, remark, shell};
 use windlass_ps::aggregator::AggregatorThread;
 use windlass_ps::study::{GlobalModel, StudyLink, StudyReport, pool_site_statistics, serve_study};
+use windlass_runs::run_dir::discovery::{self, RunDiscovery};
+use windlass_runs::run_dir::{self, EVENTS_FILE, INITIAL_FILE, MODEL_FILE, PLAN_FILE};
 use windlass_study::{
     DEFAULT_RUN, Gate, GateOptions, Offer, SetupPool, StudyDirectory, check_address, run_directory,
 };
@@ -31,13 +34,10 @@ use super::setup::pool_calls;
 use super::{failure, feature_scale, print_result};
 use crate::args::ServeFlags;
 use crate::config::rule_argument;
-use crate::error::{Failure, OrExit, Outcome};
 use crate::launcher::memory_check;
 use crate::launcher::model_history::ModelWriter;
 use crate::launcher::signals::Interrupts;
-use crate::run_dir::discovery::{self, RunDiscovery};
-use crate::run_dir::{self, EVENTS_FILE, INITIAL_FILE, MODEL_FILE, PLAN_FILE};
-use crate::ui::{privacy, remark, shell};
+use crate::ui::privacy;
 
 /// When the organizer is told which sites still lack the final model.
 const REMINDER_AFTER: Duration = Duration::from_secs(10);

@@ -7,13 +7,12 @@ use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep, timeout};
 use windlass_common::plan::Plan;
 use windlass_common::wire::{RunState, SetupAnswer, SetupCall, Site, SiteActivity};
+use windlass_process::{Outcome, remark, remark_once};
 use windlass_ps::study::StudySize;
 use windlass_study::{Gate, MaskedCall, Member, SetupProgress, SetupRule};
 
 use super::failure;
-use crate::error::Outcome;
 use crate::launcher::script::ScriptSetup;
-use crate::ui::{remark, remark_once};
 
 /// How often a member without a call asks for results, and how often a server checks its timeouts.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -9,6 +9,9 @@ use tokio::time::timeout;
 use windlass_common::exit::Exit;
 use windlass_common::plan::{CUSTOM_MODEL, Mode, Plan};
 use windlass_common::wire::{RunResult, RunState, SiteActivity};
+use windlass_process::warning_names::with_name;
+use windlass_process::{Failure, Outcome, remark};
+use windlass_runs::run_dir::received::stored_result;
 use windlass_study::{DEFAULT_RUN, Invitation, Member, run_directory};
 use windlass_worker::client::ClientError;
 
@@ -18,11 +21,7 @@ use super::site_data::{load_held_out, load_moments, save_local_plan};
 use super::trainer::Trainer;
 use super::{failure, feature_scale, late_validation, local_tensors, print_result};
 use crate::args::SiteFlags;
-use crate::error::{Failure, Outcome, interrupted};
 use crate::launcher::signals::Interrupts;
-use crate::run_dir::received::stored_result;
-use crate::ui::remark;
-use crate::ui::warning_names::with_name;
 
 /// How long the process gets to exit after SIGTERM.
 const GRACE_PERIOD: Duration = Duration::from_secs(5);
@@ -45,7 +44,7 @@ pub(crate) async fn run(
     let mut trainer = None;
     let result = tokio::select! {
         result = take_part_in_runs(&mut member, directory, flags, &mut trainer) => result,
-        () = interrupts.next() => Err(interrupted().with_hint("repeat the command to rejoin the study")),
+        () = interrupts.next() => Err(Failure::interrupted().with_hint("repeat the command to rejoin the study")),
     };
     if let Some(mut trainer) = trainer {
         trainer.children.terminate(GRACE_PERIOD, interrupts.next()).await;

@@ -6,12 +6,12 @@ use windlass_common::exit::Exit;
 use windlass_common::plan::Plan;
 use windlass_common::problem::Problem;
 use windlass_common::wire::Moments;
+use windlass_process::{Failure, Outcome};
+use windlass_runs::evaluation::warnings::warn_about;
+use windlass_runs::run_dir::{self, PLAN_FILE};
 use windlass_worker::data::{self, DataError, Dataset, SiteDataOptions};
 
 use crate::args::{MissingFlag, SiteFlags};
-use crate::error::{Failure, Outcome};
-use crate::run_dir::{self, PLAN_FILE};
-use crate::ui::warn_about;
 
 /// Loads the data, and returns the examples that this site does not train on.
 pub(super) fn load_held_out(

@@ -9,7 +9,7 @@ use windlass_common::exit::Exit;
 use windlass_common::ids::WorkerId;
 use windlass_common::plan::Plan;
 use windlass_common::wire::Validation;
-use windlass_process::LOG_VARIABLE;
+use windlass_process::{Failure, LOG_VARIABLE, Outcome, remark};
 use windlass_study::Member;
 use windlass_transport::Role;
 use windlass_worker::client::SECURE_AGGREGATION_VARIABLE;
@@ -17,11 +17,9 @@ use windlass_worker::client::SECURE_AGGREGATION_VARIABLE;
 use super::CONNECT_TIMEOUT;
 use crate::args::{MissingFlag, SiteFlags};
 use crate::config::{Workload, placeholders};
-use crate::error::{Failure, Outcome};
 use crate::launcher::children::{Children, Exited, Program};
 use crate::launcher::programs::Programs;
 use crate::launcher::script::{Admission, Script, ScriptOptions, ScriptSetup, ScriptWorkers};
-use crate::ui::remark;
 
 /// A site's process has rank 0, whatever its slot in the study is.
 const WORKER: WorkerId = WorkerId(0);

@@ -10,11 +10,9 @@ use windlass_common::ids::{ClientId, Step};
 use windlass_common::plan::BATCH_MAX;
 use windlass_common::records::Event;
 use windlass_common::wire::{SiteActivity, Validation, WorkerReport};
+use windlass_process::{Failure, Outcome, remark};
 use windlass_ps::study::{CombinerReadiness, ExportKind, GlobalModel, StudyReport};
 use windlass_worker::client::{Client, ClientError, JoinOptions, Next, Work};
-
-use crate::error::{Failure, Outcome};
-use crate::ui::remark;
 
 const CONNECTION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -16,6 +16,11 @@ use windlass_common::ids::WorkerId;
 use windlass_common::plan::{KEEP_ALL, Membership, Plan};
 use windlass_common::records::{Evaluation, Metrics};
 use windlass_common::wire::{Phase, Status, StopReason, WorkerState};
+use windlass_process::{Failure, Outcome};
+use windlass_runs::evaluation::evaluator::{EvalBackend, EvalEvent};
+use windlass_runs::run_dir::metrics::MetricsWriter;
+use windlass_runs::run_dir::worker_validations::WorkerValidations;
+use windlass_runs::run_dir::{PLAN_FILE, read_plan};
 use windlass_transport::{Identity, Role};
 use windlass_worker::client::ClientError;
 use windlass_worker::observer::StatusEvent;
@@ -28,11 +33,6 @@ use super::options::LaunchOptions;
 use super::processes::{COORDINATOR, Processes};
 use super::script::Script;
 use super::signals::Interrupts;
-use crate::error::{Failure, Outcome, interrupted};
-use crate::evaluation::evaluator::{EvalBackend, EvalEvent};
-use crate::run_dir::metrics::MetricsWriter;
-use crate::run_dir::worker_validations::WorkerValidations;
-use crate::run_dir::{PLAN_FILE, read_plan};
 use crate::ui::format::pluralize;
 use crate::ui::progress::ProgressReporter;
 use final_checkpoint::FinalCheckpoint;
@@ -197,7 +197,7 @@ impl Supervisor {
             SupervisorEvent::Interrupted => {
                 let children = &self.processes.children;
                 if !self.final_checkpoint.on_interrupt(&self.plan, &mut self.monitor, children).await {
-                    return Err(interrupted());
+                    return Err(Failure::interrupted());
                 }
                 self.progress.notice("saving a final checkpoint; interrupt again to stop immediately");
             }
@@ -239,7 +239,9 @@ impl Supervisor {
                 }
             }
             SupervisorEvent::FinalCheckpointTimeout => {
-                return Err(interrupted().with_details(vec![FinalCheckpoint::timeout_message(&self.plan)]));
+                return Err(
+                    Failure::interrupted().with_details(vec![FinalCheckpoint::timeout_message(&self.plan)])
+                );
             }
             SupervisorEvent::CoordinatorExitTimeout => {
                 let seconds = COORDINATOR_EXIT_TIMEOUT.as_secs();
@@ -274,7 +276,7 @@ impl Supervisor {
             }
             MonitorEvent::Status(Ok(StatusEvent::Stopped(StopReason::Failed { reason, kind }))) => {
                 if self.final_checkpoint.is_pending() {
-                    return Err(interrupted().with_details(vec![reason]));
+                    return Err(Failure::interrupted().with_details(vec![reason]));
                 }
                 let log = self.unexplained.first().map(|(_, exited)| exited.last_lines.clone());
                 let failure = Failure::new(Exit::Run, reason);
@@ -360,7 +362,7 @@ impl Supervisor {
             self.target.on_status(&status).iter().for_each(|problem| self.progress.notice(problem));
         }
         match self.final_checkpoint.result(&status.checkpoints) {
-            Some(message) => Err(interrupted().with_details(vec![message])),
+            Some(message) => Err(Failure::interrupted().with_details(vec![message])),
             None => Ok(()),
         }
     }
@@ -447,7 +449,7 @@ impl Supervisor {
         if self.final_checkpoint.is_pending() && !exited.status.success() {
             // A scheduler signals every process. The coordinator reports what it has saved before it exits.
             return match exited.role {
-                COORDINATOR => Err(interrupted().with_details(vec![exited.message()])),
+                COORDINATOR => Err(Failure::interrupted().with_details(vec![exited.message()])),
                 _ => Ok(Flow::Continue),
             };
         }
@@ -547,5 +549,5 @@ async fn unless_interrupted(failure: Failure, interrupts: &mut Interrupts) -> Fa
     if failure.exit == Exit::Interrupted || timeout(EXPLANATION_TIMEOUT, interrupts.next()).await.is_err() {
         return failure;
     }
-    interrupted().with_details(vec![failure.message()])
+    Failure::interrupted().with_details(vec![failure.message()])
 }

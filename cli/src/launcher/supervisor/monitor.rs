@@ -9,13 +9,13 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use windlass_common::plan::{Cadence, Plan};
 use windlass_common::records::Evaluation;
 use windlass_common::wire::{Phase, Status, WorkerState};
+use windlass_process::Outcome;
+use windlass_runs::evaluation::evaluator::{EvalBackend, EvalEvent, EvalTiming, Evaluator, LastEvaluation};
 use windlass_transport::{Identity, Role};
 use windlass_worker::client::ClientError;
 use windlass_worker::observer::{Observer, SnapshotReader, StatusEvent, StatusStream};
 
 use super::rollback;
-use crate::error::Outcome;
-use crate::evaluation::evaluator::{EvalBackend, EvalEvent, EvalTiming, Evaluator, LastEvaluation};
 use crate::launcher::checkpoint_request::CheckpointRequest;
 
 /// The pause between attempts to connect to a run that is rolling back.

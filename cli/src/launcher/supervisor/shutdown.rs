@@ -7,20 +7,20 @@ use tokio::time::timeout;
 use windlass_common::exit::Exit;
 use windlass_common::plan::{Membership, Mode};
 use windlass_common::records::Evaluation;
+use windlass_process::{Failure, OrExit, Outcome};
+use windlass_runs::evaluation::evaluator::{EvalEvent, EvalTiming, LastEvaluation};
+use windlass_runs::run_dir::last_status::{has_taken_steps, was_lost_at_end};
+use windlass_runs::run_dir::{MODEL_FILE, model_file, script_result};
 use windlass_transport::Role;
 
 use super::Supervisor;
 use super::final_checkpoint::FinalCheckpoint;
 use super::monitor::RunMonitor;
 use super::target::Target;
-use crate::error::{Failure, OrExit, Outcome, interrupted};
-use crate::evaluation::evaluator::{EvalEvent, EvalTiming, LastEvaluation};
 use crate::launcher::children::{Exited, name_of};
 use crate::launcher::processes::COORDINATOR;
 use crate::launcher::restarts::Restarts;
 use crate::launcher::signals::Interrupts;
-use crate::run_dir::last_status::{has_taken_steps, was_lost_at_end};
-use crate::run_dir::{MODEL_FILE, model_file, script_result};
 
 /// How long the other processes get to exit on their own after server 0.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -136,7 +136,7 @@ impl Supervisor {
             tokio::select! {
                 event = evaluator.next() => self.on_evaluator(event)?,
                 exited = self.processes.children.next_exit() => self.on_possible_evaluator_exit(&exited),
-                () = interrupts.next() => return Err(interrupted()),
+                () = interrupts.next() => return Err(Failure::interrupted()),
             }
         }
         if is_script { self.evaluate_in_script(interrupts).await } else { Ok(()) }
@@ -200,7 +200,7 @@ impl Supervisor {
             tokio::select! {
                 result = &mut evaluating => break result.or_fail(Exit::System, "the evaluation failed")?,
                 exited = self.processes.children.next_exit() => self.on_possible_evaluator_exit(&exited),
-                () = interrupts.next() => return Err(interrupted()),
+                () = interrupts.next() => return Err(Failure::interrupted()),
             }
         };
         match result {

@@ -1,4 +1,4 @@
-//! Compiles the private parsers of the transport and of the command from their source files.
+//! Compiles the private parsers of the transport from their source files.
 //!
 //! Small stand-ins replace their other neighbors, so that they read from memory and need no connection or timer.
 
@@ -11,7 +11,6 @@
 )]
 
 pub(crate) mod frame;
-pub(crate) mod hosts;
 #[path = "../../../../../common/transport/src/meter.rs"]
 pub(crate) mod meter;
 pub(crate) mod shared_memory;
@@ -22,8 +21,6 @@ use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
-
-pub(crate) use hosts::{error, run_dir};
 
 /// Polls a future once.
 pub(crate) fn poll<T>(future: impl Future<Output = T>) -> Poll<T> {

@@ -7,8 +7,9 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, ReadBuf};
+use windlass_hosts::relay;
 
-use crate::included::hosts::relay;
+use crate::included::finish;
 
 const MESSAGES: [&str; 8] = [
     r#""Heartbeat""#,
@@ -46,7 +47,7 @@ fn frame(message: &[u8], payload: &[u8]) -> Vec<u8> {
 fn read_all(rest: &[u8], read_bytes_max: usize) -> Result<Vec<u8>, ErrorKind> {
     let (mut reader, mut frames) = (ShortReads { rest, read_bytes_max }, Vec::new());
     while !reader.rest.is_empty() {
-        frames.extend(relay(&mut reader).map_err(|error| error.kind()).inspect_err(|kind| {
+        frames.extend(finish(relay(&mut reader)).map_err(|error| error.kind()).inspect_err(|kind| {
             assert!(matches!(kind, ErrorKind::InvalidData | ErrorKind::UnexpectedEof), "{kind}");
         })?);
     }
