@@ -32,7 +32,7 @@ pub use checkpoint::location::{
 pub use connections::flow_control::limits;
 pub use coordinator::event_log::compaction::is_push_event;
 pub use coordinator::profiles::LastStatus;
-pub use coordinator::{DECISIONS_FILE, EVENTS_FILE, has_run_started};
+pub use coordinator::{DECISIONS_FILE, EVENTS_FILE, append_event, has_run_started};
 pub use run::directory::{
     CHECKPOINTS_DIRECTORY, MODEL_FILE, PLAN_FILE, STATUS_FILE, SUMMARY_FILE, read_plan,
 };

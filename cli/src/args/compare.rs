@@ -7,8 +7,9 @@ use clap::{Args, ValueEnum};
 use windlass_common::duration;
 use windlass_common::metric::Metric;
 use windlass_hosts::HostFlags;
-use windlass_runs::MetricPattern;
+use windlass_runs::record::MetricPattern;
 
+use super::flag_set::{Flag, FlagSet};
 use super::mode::ModeSpec;
 use super::training::TrainingFlags;
 use super::values;
@@ -40,9 +41,9 @@ pub(crate) struct CompareFlags {
     pub(crate) target: Option<f64>,
     /// Regular expression that finds the metric in a script's output
     ///
-    /// One group captures the value of --metric, as in `val loss ([0-9.]+)`. Named groups capture several metrics, as
-    /// in `loss (?<loss>[0-9.]+), acc (?<accuracy>[0-9.]+)`. Only the output of rank 0 is read. If you change the
-    /// pattern, finished runs are reused.
+    /// One group captures the value of --metric, as in `val loss (\S+)`. Named groups capture several metrics, as
+    /// in `loss (?<loss>\S+), acc (?<accuracy>\S+)`. Only the output of rank 0 is read. If several lines match with no
+    /// training step between them, the last one counts.
     #[arg(long, value_name = "REGEX", allow_hyphen_values = true)]
     pub(crate) metric_pattern: Option<MetricPattern>,
     /// Move this file or directory into the run's directory after each run; can be repeated
@@ -94,41 +95,61 @@ pub(crate) struct CompareFlags {
     pub(crate) no_baselines: bool,
     /// Output directory [default: runs/compare-...]
     ///
-    /// Finished runs in it are reused if their settings, data and script are unchanged, and are never deleted.
+    /// Finished runs in it are never deleted. Those of a built-in model are reused if their settings and data are unchanged.
+    /// Those of a script are reused only to complete an unfinished comparison, or with --reuse.
     #[arg(long, value_name = "DIR")]
     pub(crate) out: Option<PathBuf>,
+    /// Reuse a script's runs from comparisons that have finished
+    ///
+    /// Use this to add a mode or a seed, or to change --target or --metric-pattern. Windlass checks that the settings and the
+    /// code are unchanged, but it cannot check the data that the script reads.
+    #[arg(long)]
+    pub(crate) reuse: bool,
     #[command(flatten)]
     pub(crate) training: TrainingFlags,
     #[command(flatten)]
     pub(crate) remote: HostFlags,
 }
 
+impl CompareFlags {
+    /// The values of `--vary` and `--set`.
+    pub(crate) fn overrides(&self) -> Vec<&FlagSet> {
+        let varied = self.vary.iter().flat_map(|vary| &vary.values).map(|(_, value)| value);
+        varied.chain(self.set.iter().map(|setting| &setting.value)).collect()
+    }
+}
+
 /// The value of `--vary`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub(crate) struct Vary {
-    pub(crate) flag: String,
-    pub(crate) values: Vec<String>,
+    pub(crate) flag: Flag,
+    /// Each value as it was typed, and what it sets. The value `default` sets nothing.
+    pub(crate) values: Vec<(String, FlagSet)>,
 }
 
 /// A value of `--set`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub(crate) struct ModeSetting {
     /// A mode, or the name of a row.
     pub(crate) row: String,
-    pub(crate) flag: String,
-    pub(crate) value: String,
+    pub(crate) flag: Flag,
+    pub(crate) value: FlagSet,
 }
 
 fn vary(text: &str) -> Result<Vary, String> {
     const VALUES_MAX: usize = 100;
     let (flag, values) = text.split_once('=').ok_or("expected FLAG=A,B,..., such as `workers=1,2,4`")?;
-    let values: Vec<String> = values.split(',').map(|value| value.trim().to_owned()).collect();
-    if values.len() > VALUES_MAX || values.iter().any(String::is_empty) {
+    let (flag, values) = (Flag::named(flag)?, Vec::from_iter(values.split(',').map(str::trim)));
+    if values.len() > VALUES_MAX || values.contains(&"") {
         return Err(format!("expected 1 to {VALUES_MAX} values, none of them empty"));
     }
+    let parse = |&text: &&str| {
+        let value = if text == "default" { Ok(FlagSet::default()) } else { FlagSet::parse(flag, text) };
+        value.map(|value| (text.to_owned(), value))
+    };
     match values.iter().enumerate().find(|(index, value)| values[..*index].contains(value)) {
         Some((_, value)) => Err(format!("{value} is listed twice; hint: repeat runs with `--seeds`")),
-        None => Ok(Vary { flag: flag_name(flag)?, values }),
+        None => Ok(Vary { flag, values: values.iter().map(parse).collect::<Result<_, _>>()? }),
     }
 }
 
@@ -136,21 +157,8 @@ fn mode_setting(text: &str) -> Result<ModeSetting, String> {
     const EXPECTED: &str = "expected MODE:FLAG=VALUE, such as `fedavg:batch-size=10`";
     let (target, value) = text.split_once('=').ok_or(EXPECTED)?;
     let (row, flag) = target.rsplit_once(':').ok_or(EXPECTED)?;
-    Ok(ModeSetting { row: row.to_owned(), flag: flag_name(flag)?, value: value.to_owned() })
-}
-
-/// The current name of a training flag, which may be given by an alias and with its dashes.
-fn flag_name(text: &str) -> Result<String, String> {
-    let name = text.trim_start_matches("--");
-    let parser = TrainingFlags::augment_args(clap::Command::new("flags"));
-    let is_named = |flag: &&clap::Arg| {
-        flag.get_long() == Some(name) || flag.get_all_aliases().unwrap_or_default().contains(&name)
-    };
-    let found = parser.get_arguments().find(is_named).and_then(clap::Arg::get_long);
-    match found.or((name == "server-lr").then_some(name)) {
-        Some(long) => Ok(long.to_owned()),
-        None => Err(format!("`--{name}` is not a training flag; hint: see `windlass compare --help`")),
-    }
+    let flag = Flag::named(flag)?;
+    Ok(ModeSetting { row: row.to_owned(), flag, value: FlagSet::parse(flag, value)? })
 }
 
 fn mode_lr(text: &str) -> Result<(String, f64), String> {

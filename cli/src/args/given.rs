@@ -6,7 +6,7 @@ use clap::ArgMatches;
 use clap::parser::ValueSource;
 use serde::{Deserialize, Serialize};
 
-/// The flags on the command line with their values as typed. Aliases appear under the flag's current name.
+/// The flags on the command line with their values as typed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Given(BTreeMap<String, Vec<String>>);
 
@@ -47,11 +47,6 @@ impl Given {
         self.0.insert(flag.to_owned(), vec![value.to_string()]);
     }
 
-    /// Sets a flag unless it has a value.
-    pub(crate) fn set_default(&mut self, flag: &str, value: impl ToString) {
-        self.0.entry(flag.to_owned()).or_insert_with(|| vec![value.to_string()]);
-    }
-
     /// Removes a flag, and returns its first value.
     pub(crate) fn remove(&mut self, flag: &str) -> Option<String> {
         self.0.remove(flag)?.into_iter().next()
@@ -70,5 +65,11 @@ impl Given {
     /// A copy with only the flags for which `keep` is true.
     pub(crate) fn filter(&self, keep: impl Fn(&str) -> bool) -> Self {
         Self(self.0.clone().into_iter().filter(|(flag, _)| keep(flag)).collect())
+    }
+}
+
+impl FromIterator<(String, Vec<String>)> for Given {
+    fn from_iter<T: IntoIterator<Item = (String, Vec<String>)>>(flags: T) -> Self {
+        Self(flags.into_iter().collect())
     }
 }

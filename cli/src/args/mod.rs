@@ -5,6 +5,7 @@ mod compare;
 mod data;
 mod federated;
 mod files;
+mod flag_set;
 mod given;
 mod help;
 mod mode;
@@ -18,14 +19,15 @@ mod values;
 
 use std::ffi::OsString;
 
-use clap::{ArgAction, Args, CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
-pub(crate) use compare::{CompareFlags, ModeSetting, Paper, ReportFlags, ReproduceFlags, Rows, Vary};
+pub(crate) use compare::{CompareFlags, ModeSetting, Paper, ReportFlags, ReproduceFlags, Rows};
 pub(crate) use data::{DecimalFlag, MissingFlag, ScaleFlag, Task};
 pub(crate) use federated::{HostingFlag, StragglerWorkFlag, WeightingFlag};
 pub(crate) use files::{
     CheckpointCommand, EvalFlags, ExportFlags, IdentitiesFlags, PredictFlags, RecommendFlags, VerifyFlags,
 };
+pub(crate) use flag_set::{Flag, FlagSet};
 pub(crate) use given::Given;
 pub(crate) use mode::ModeSpec;
 pub(crate) use monitor::{DashboardFlags, DrainFlags, RunFlags, TopFlags, WatchFlags};
@@ -159,38 +161,6 @@ pub(crate) fn parse_with<T: Into<OsString> + Clone>(
     let matches = command.try_get_matches_from_mut(arguments).map_err(help::with_tip)?;
     let cli = Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut command))?;
     Ok((cli.command, Given::new(&command, &matches)))
-}
-
-/// The training flags at their defaults.
-pub(crate) fn default_training_flags() -> TrainingFlags {
-    let matches = TrainingFlags::augment_args(clap::Command::new("defaults")).get_matches_from(["defaults"]);
-    TrainingFlags::from_arg_matches(&matches).expect("no training flag is required")
-}
-
-/// Parses the training flags among `given` again, as if they had been typed for one run.
-///
-/// # Errors
-/// If a value is invalid, or two flags conflict.
-pub(crate) fn training_flags(given: &Given) -> Result<TrainingFlags, String> {
-    let parser = TrainingFlags::augment_args(clap::Command::new("windlass"));
-    let mut words = vec!["windlass".to_owned()];
-    for (flag, long) in parser.get_arguments().filter_map(|flag| Some((flag, flag.get_long()?))) {
-        words.extend(given.values(long).iter().filter_map(|value| {
-            match (flag.get_action(), value.as_str()) {
-                (ArgAction::SetTrue, "true") => Some(format!("--{long}")),
-                (ArgAction::SetTrue, "false") => None,
-                _ => Some(format!("--{long}={value}")),
-            }
-        }));
-    }
-    let flags =
-        parser.try_get_matches_from(words).and_then(|matches| TrainingFlags::from_arg_matches(&matches));
-    flags.map_err(|error| {
-        // The rest of clap's message is the usage of a command that the user has not typed.
-        let text = error.render().to_string();
-        let problem = text.trim_start_matches("error: ").split("\n\n").next().unwrap_or_default();
-        Vec::from_iter(problem.split_whitespace()).join(" ")
-    })
 }
 
 #[cfg(test)]

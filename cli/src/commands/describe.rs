@@ -5,8 +5,8 @@ use windlass_process::{Failure, OrExit, Outcome, print, shell};
 use windlass_runs::ModeName;
 use windlass_runs::run_dir::script_result::STATE_DICT_FILE;
 
-use crate::args::{DescribeFlags, Given, default_training_flags};
-use crate::config::{RunConfig, SCRIPT_LR, Workload, placeholders};
+use crate::args::{DescribeFlags, FlagSet, Given};
+use crate::config::{RunConfig, Workload, placeholders};
 use crate::launcher::script::{self, ScriptOptions};
 use crate::launcher::study::description;
 use crate::ui::format::pluralize;
@@ -14,14 +14,14 @@ use crate::ui::format::pluralize;
 /// Runs a script until it joins, and saves its model.
 pub(super) async fn run(mut flags: DescribeFlags) -> Outcome<()> {
     // The script takes no step, so any learning rate will do.
-    placeholders::fill(&mut flags.command, placeholders::LR, SCRIPT_LR);
+    placeholders::fill(&mut flags.command, placeholders::LR, placeholders::SCRIPT_LR);
     let out = shell::path(&flags.out);
     if flags.out.exists() && !matches!(description::Description::load(&flags.out), Ok(Some(_))) {
         return Err(
             Failure::usage(format!("{out} already exists")).with_hint("remove it, or choose another `--out`")
         );
     }
-    let mut settings = default_training_flags();
+    let mut settings = FlagSet::default().values;
     (settings.mode.name, settings.optimization.seed) = (ModeName::Fedavg, flags.seed);
     let workload = Workload::Script { command: flags.command.clone() };
     let draft = RunConfig::without_checkpoints(workload, settings, Given::default()).draft("study")?;

@@ -9,13 +9,14 @@ use windlass_hosts::controller::{self, Job};
 use windlass_hosts::{Cluster, HostFlags};
 use windlass_process::{Failure, Outcome, shell};
 
-use crate::args::{Given, VERSION, Vary};
+use crate::args::{FlagSet, Given, VERSION};
 
-/// Runs `command` in this process, unless that has to have the first host run it.
+/// Runs `command` in this process, unless that has to have the first host run it. `overrides` are the values of
+/// `--vary` and `--set`.
 pub(super) async fn run(
     flags: &HostFlags,
     given: &Given,
-    (vary, script): (Option<&Vary>, &[OsString]),
+    (overrides, script): (&[&FlagSet], &[OsString]),
     command: impl AsyncFnOnce(Option<Arc<Cluster>>) -> Outcome<()>,
 ) -> Outcome<()> {
     if !flags.are_given() {
@@ -36,12 +37,8 @@ pub(super) async fn run(
             .with_hint("run `windlass dashboard` on the first host, and forward its port with `ssh -L`"));
     }
     let values = |flag: &str| {
-        let varied = vary.filter(|vary| vary.flag == flag).map_or(&[][..], |vary| &vary.values);
-        let of_rows = given.values("set").iter().filter_map(|setting| {
-            let (name, value) = setting.split_once('=')?;
-            (name.rsplit(':').next() == Some(flag)).then(|| value.to_owned())
-        });
-        Vec::from_iter(given.values(flag).iter().chain(varied).cloned().chain(of_rows))
+        let sets = overrides.iter().map(|set| set.given().values(flag).to_vec());
+        [given.values(flag).to_vec()].into_iter().chain(sets).flatten().collect()
     };
     match controller::run(&Job::new(flags, VERSION, values, script)?).await? {
         0 => Ok(()),

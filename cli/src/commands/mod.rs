@@ -41,7 +41,7 @@ pub(crate) fn run(command: Command, given: Given, started: SystemTime) -> Outcom
             let train = async |cluster| {
                 train::run(RunConfig::new(&flags.source, given.clone())?, &flags, cluster, started).await
             };
-            on_runtime(hosted::run(&flags.remote, &given, (None, &flags.source.training.command), train))
+            on_runtime(hosted::run(&flags.remote, &given, (&[], &flags.source.training.command), train))
         }
         Command::Flower(flags) => {
             check_command("flower", &given)?;
@@ -53,7 +53,7 @@ pub(crate) fn run(command: Command, given: Given, started: SystemTime) -> Outcom
             on_runtime(hosted::run(
                 &flags.remote,
                 &given,
-                (flags.vary.as_ref(), &flags.training.command),
+                (&flags.overrides(), &flags.training.command),
                 compare,
             ))
         }

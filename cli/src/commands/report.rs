@@ -10,10 +10,12 @@ use windlass_process::{Failure, OrExit, Outcome, shell};
 use windlass_report::{Setting, SettingKind, Sweep};
 use windlass_runs::evaluation::dataset::is_built_in;
 use windlass_runs::evaluation::family::Family;
-use windlass_runs::reporting::{self, ReportInput, Row, Run, RunRecord, SINGLE_WORKER};
+use windlass_runs::record::RunRecord;
+use windlass_runs::reporting::{self, ReportInput, Row, Run, SINGLE_WORKER};
 use windlass_runs::run_dir::{PLAN_FILE, RUNS};
 use windlass_study::ROSTER_FILE;
 
+use super::compare::experiment::is_left_over;
 use crate::args::ReportFlags;
 use crate::launcher::check_target_range;
 
@@ -49,7 +51,7 @@ pub(super) fn run(flags: ReportFlags) -> Outcome<()> {
     let has_script = records.iter().any(|(_, record)| !is_built_in(&record.plan.model.name));
     let rows = rows(records, sweep.as_ref());
     warnings.extend((has_script && rows.len() > 1).then(|| UNCHECKED_SCRIPT.to_owned()));
-    let study = ReportInput {
+    let input = ReportInput {
         version: crate::args::VERSION,
         rows,
         sweep,
@@ -59,7 +61,7 @@ pub(super) fn run(flags: ReportFlags) -> Outcome<()> {
         data: flags.data,
         ..ReportInput::default()
     };
-    crate::ui::report::write(&reporting::assemble(study)?, &flags.out)
+    crate::ui::report::write(&reporting::assemble(input)?, &flags.out)
 }
 
 /// The ranking metric of the runs, if they all have the same.
@@ -73,7 +75,9 @@ fn run_directories(paths: &[PathBuf]) -> Outcome<Vec<PathBuf>> {
     let is_run = |path: &Path| path.join(PLAN_FILE).is_file();
     let children = |path: &Path| {
         let entries = fs::read_dir(path).into_iter().flatten().flatten();
-        let mut runs = Vec::from_iter(entries.map(|entry| entry.path()).filter(|child| is_run(child)));
+        let mut runs = Vec::from_iter(
+            entries.map(|entry| entry.path()).filter(|child| is_run(child) && !is_left_over(child)),
+        );
         runs.sort();
         runs
     };

@@ -17,7 +17,8 @@ use windlass_runs::evaluation::family::{Family, Labels, RunData};
 use windlass_runs::evaluation::warnings::{
     constant_warning, majority_fraction, majority_warning, unreported_metric,
 };
-use windlass_runs::reporting::{RunRecord, overrun_warning};
+use windlass_runs::record::RunRecord;
+use windlass_runs::reporting::overrun_warning;
 use windlass_runs::run_dir::{BEST_FILE, MODEL_FILE, PLAN_FILE, selects_on_test_set};
 
 use crate::args::TrainFlags;

@@ -5,10 +5,10 @@ use std::time::Duration;
 use windlass_common::exit::Exit;
 use windlass_common::wire::StopReason;
 use windlass_process::{Failure, OrExit, Outcome};
+use windlass_runs::MetricsWriter;
 use windlass_runs::evaluation::evaluator::{EvalEvent, EvalTiming, Evaluator};
 use windlass_runs::evaluation::load_data;
 use windlass_runs::run_dir::discovery::RunAddress;
-use windlass_runs::run_dir::metrics::MetricsWriter;
 use windlass_runs::run_dir::{self, EVALUATIONS_FILE};
 use windlass_worker::observer::{Observer, StatusEvent};
 

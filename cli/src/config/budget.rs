@@ -23,7 +23,7 @@ pub(crate) struct Budget {
 
 /// The flag that sets the evaluation interval.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum EvaluateEvery {
+pub(crate) enum EvaluateEvery {
     Default,
     Examples(u64),
     Rounds(u64),
@@ -32,7 +32,7 @@ pub(super) enum EvaluateEvery {
 impl Budget {
     /// The budget for the epochs of a complete plan, or for these `rounds`. If the plan is FedAvg's, the budget and
     /// any longer interval are whole numbers of its rounds.
-    pub(super) fn new(plan: &Plan, rounds: Option<u64>, interval: EvaluateEvery) -> Self {
+    pub(crate) fn new(plan: &Plan, rounds: Option<u64>, interval: EvaluateEvery) -> Self {
         let (examples, per_round) = match &plan.mode {
             Mode::Fedavg(fedavg) => {
                 let rounds = rounds.unwrap_or_else(|| rounds_for(plan, fedavg, examples_in_epochs(plan)));

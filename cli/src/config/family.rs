@@ -61,7 +61,7 @@ impl RunConfig {
     }
 
     /// The default learning rate of a step with a single gradient, with which a comparison starts.
-    pub(super) fn base_lr(&self) -> Outcome<f64> {
+    pub(crate) fn base_lr(&self) -> Outcome<f64> {
         let optimizer = self.settings.optimization.optimizer;
         Ok(match self.family() {
             Some(Family::Hashed) => lr_of(&self.plan("any", None)?.plan),
@@ -101,7 +101,7 @@ impl RunConfig {
 }
 
 /// The default batch size in the modes that push gradients, unless the data decides it.
-pub(super) fn batch_size(family: Family) -> u32 {
+pub(crate) fn batch_size(family: Family) -> u32 {
     if family == Family::Ratings { recommender::BATCH_SIZE } else { BATCH_SIZE }
 }
 

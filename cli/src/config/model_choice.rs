@@ -18,7 +18,7 @@ const FEW_CLASSES: usize = 20;
 
 impl RunConfig {
     /// The model with hashed features for a run without `--model`, if no dense model can take its data.
-    pub(super) fn hashed_model_for_data(&self, draft: &Plan) -> Option<&'static str> {
+    pub(crate) fn hashed_model_for_data(&self, draft: &Plan) -> Option<&'static str> {
         let flags = &self.settings.data;
         let is_open = flags.model.is_none() && self.init_from.is_none() && self.workload == Workload::BuiltIn;
         if is_open && self.task() == Some(Task::Regression) {

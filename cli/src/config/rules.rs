@@ -18,7 +18,7 @@ use OnResume::{Changes, Keeps, Rejected};
 use Workloads::{All, ClientOptimizer, Custom, Hashed, NoScript, Recommender, Script, ServerOptimizer};
 
 /// One row of the table.
-pub(super) struct Rule {
+pub(crate) struct Rule {
     /// The flag, without its dashes.
     pub(super) flag: &'static str,
     workloads: Workloads,
@@ -197,24 +197,24 @@ const fn rule(
 }
 
 /// The rule of a flag, which has no leading dashes.
-pub(super) fn rule_of(flag: &str) -> Option<&'static Rule> {
+pub(crate) fn rule_of(flag: &str) -> Option<&'static Rule> {
     RULES.iter().find(|rule| rule.flag == flag)
 }
 
 /// The properties of a run that decide which flags apply to it.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Scope {
-    pub(super) mode: ModeName,
-    pub(super) is_script: bool,
-    pub(super) has_custom_model: bool,
+pub(crate) struct Scope {
+    pub(crate) mode: ModeName,
+    pub(crate) is_script: bool,
+    pub(crate) has_custom_model: bool,
     /// Whether the script's command has `{lr}`, or may have it at a site.
-    pub(super) has_lr_placeholder: bool,
+    pub(crate) has_lr_placeholder: bool,
     /// The family of the model, or `None` if the data has yet to decide it.
-    pub(super) family: Option<Family>,
+    pub(crate) family: Option<Family>,
     /// Whether workers take local steps between synchronizations.
-    pub(super) has_interval: bool,
+    pub(crate) has_interval: bool,
     /// The number of pushes that a worker may have in flight.
-    pub(super) in_flight: u32,
+    pub(crate) in_flight: u32,
 }
 
 impl Scope {
@@ -258,7 +258,7 @@ impl Rule {
     }
 
     /// Checks that the flag applies to a run of this scope. `value` is what the user typed for it.
-    pub(super) fn check(&self, scope: Scope, value: Option<&str>) -> Outcome<()> {
+    pub(crate) fn check(&self, scope: Scope, value: Option<&str>) -> Outcome<()> {
         let flag = self.flag;
         self.check_workload(scope)?;
         if flag == "overlap" && self.modes.contains(&scope.mode) {
@@ -279,7 +279,7 @@ impl Rule {
     }
 
     /// Checks that the flag applies to the workload of this scope, whatever its mode.
-    pub(super) fn check_workload(&self, scope: Scope) -> Outcome<()> {
+    pub(crate) fn check_workload(&self, scope: Scope) -> Outcome<()> {
         let not_with_script = || Failure::usage(format!("`--{}` cannot be used with a script", self.flag));
         match self.workloads {
             Script if !scope.is_script => Err(requires_script(self.flag)),

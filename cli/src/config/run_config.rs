@@ -70,7 +70,7 @@ impl Workload {
     }
 
     /// Replaces `{lr}` in a script's command. If it does, returns the learning rate and the previous command.
-    pub(super) fn fill_lr(&mut self, lr: Option<f64>) -> Option<(f64, Vec<String>)> {
+    pub(crate) fn fill_lr(&mut self, lr: Option<f64>) -> Option<(f64, Vec<String>)> {
         let before = self.command();
         let Self::Script { command } = self else { return None };
         let lr = lr.filter(|_| placeholders::has(command, placeholders::LR))?;
@@ -79,7 +79,7 @@ impl Workload {
     }
 
     /// Whether the workload brings its own model.
-    pub(super) fn has_custom_model(&self) -> bool {
+    pub(crate) fn has_custom_model(&self) -> bool {
         matches!(self, Self::Script { .. } | Self::Executable { model: Some(_), .. })
     }
 }
@@ -91,7 +91,7 @@ pub(crate) struct RunConfig {
     /// The training flags, with presets expanded.
     pub(crate) settings: TrainingFlags,
     /// The flags that the user typed.
-    pub(super) given: Given,
+    pub(crate) given: Given,
     /// Whether the mode was given as the `diloco` preset.
     pub(super) is_diloco: bool,
     pub(super) checkpoints: Checkpoints,
@@ -105,9 +105,9 @@ pub(crate) struct RunConfig {
     /// The value of `--server-nodes`, or 0.
     server_nodes: u32,
     /// How often to evaluate in modes without rounds, unless `--evaluate-every` is given.
-    pub(super) evaluations_per_epoch: u64,
+    pub(crate) evaluations_per_epoch: u64,
     /// Whether the run is part of a comparison, so that its length must not depend on its mode or its workers.
-    pub(super) is_compared: bool,
+    pub(crate) is_compared: bool,
     /// Whether the run stands for a script on its own, which would pay nothing for traffic.
     pub(crate) is_alone: bool,
     /// Whether `--data` is only a sample of what the workers have, as in a study.
@@ -315,7 +315,7 @@ pub(super) fn data_source(flags: &TrainingFlags) -> PathBuf {
 }
 
 /// The workload that the flags describe.
-pub(super) fn workload(flags: &TrainingFlags, program: Option<&Path>) -> Outcome<Workload> {
+pub(crate) fn workload(flags: &TrainingFlags, program: Option<&Path>) -> Outcome<Workload> {
     let variables = flags.custom.variables.clone();
     let model =
         flags.custom.examples.map(|examples| ModelSpec { variables, examples, ..ModelSpec::default() });

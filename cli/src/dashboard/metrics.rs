@@ -22,6 +22,14 @@ const RUN_METRICS: &[Metric<LiveRun>] = &[
         |run| Some(run.examples as f64),
     ),
     (
+        "windlass_training_seconds",
+        "Training time, without pauses. Healthy: increases during training.",
+        |run| Some(run.seconds),
+    ),
+    ("windlass_test_loss", "Test loss at the latest evaluation. Healthy: decreases.", |run| {
+        run.evaluations.last()?.loss
+    }),
+    (
         "windlass_wasted_examples_total",
         "Examples whose updates were discarded. Healthy: constant, unless the run has backup workers or over-selects clients.",
         |run| Some(run.examples_wasted as f64),

@@ -1,7 +1,5 @@
 //! Writes what a viewer sees of a remote run in the form of a run directory.
 
-use std::fs::OpenOptions;
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
@@ -10,10 +8,10 @@ use windlass_common::plan::Plan;
 use windlass_common::records::{COMPLETED, Evaluation, Event, EventLine, Summary};
 use windlass_common::wire::{Status, StopReason, Validation};
 use windlass_process::{OrExit, Outcome, unix_us};
-use windlass_ps::{LastStatus, STATUS_FILE};
-use windlass_runs::run_dir::metrics::MetricsWriter;
+use windlass_ps::{LastStatus, STATUS_FILE, append_event};
+use windlass_runs::MetricsWriter;
 use windlass_runs::run_dir::ranking::Ranking;
-use windlass_runs::run_dir::{self, EVENTS_FILE, PLAN_FILE, SUMMARY_FILE, summary};
+use windlass_runs::run_dir::{self, PLAN_FILE, SUMMARY_FILE, summary};
 
 /// The local record of a remote run. It has only the rounds during which the viewer was connected.
 pub(super) struct RunMirror {
@@ -83,10 +81,8 @@ impl RunMirror {
     }
 
     fn log(&self, event: Event) -> Outcome<()> {
-        let line = serde_json::to_string(&EventLine { at_us: unix_us(Instant::now()), event })
-            .or_exit(Exit::System)?;
-        let file = OpenOptions::new().append(true).create(true).open(self.directory.join(EVENTS_FILE));
-        file.and_then(|mut file| writeln!(file, "{line}")).or_exit(Exit::System)
+        append_event(&self.directory, &EventLine { at_us: unix_us(Instant::now()), event })
+            .or_exit(Exit::System)
     }
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use windlass_common::ids::{ShardId, WorkerId};
 use windlass_common::plan::Plan;
 use windlass_common::recorder::WORKER_SPANS_MAX;
-use windlass_common::wire::{ActivityTimes, Profile, ProfileSource, Span, Status, WaitReason, WorkerStatus};
+use windlass_common::wire::{Profile, ProfileSource, Span, Status, WaitReason, WorkerStatus};
 use windlass_report::live::{LiveShard, LiveSlice, LiveSpan, LiveWorker, TimeBreakdown};
 
 use super::feed::Sample;
@@ -19,18 +19,6 @@ const NAMED_MAX: usize = 4;
 
 fn seconds(us: u64) -> f64 {
     us as f64 / 1e6
-}
-
-pub(super) fn breakdown(times: &ActivityTimes) -> TimeBreakdown {
-    TimeBreakdown {
-        pushes: times.pushes,
-        pull_s: seconds(times.pull_us),
-        compute_s: seconds(times.compute_us),
-        encode_s: seconds(times.encode_us),
-        push_s: seconds(times.push_us),
-        wait_s: seconds(times.wait_us),
-        update_s: seconds(times.update_us),
-    }
 }
 
 /// Finds a profile. The coordinator sorts profiles by source.
@@ -88,7 +76,7 @@ pub(super) fn workers(
     let start_us = timeline_start(profiles);
     let worker = |worker: &WorkerStatus| {
         let profile = profile(profiles, ProfileSource::Worker(worker.worker));
-        let times = profile.map(|profile| breakdown(&profile.total)).unwrap_or_default();
+        let times = profile.map(|profile| TimeBreakdown::from(&profile.total)).unwrap_or_default();
         let all = (times.pushes, worker.bytes_up + worker.bytes_down, times.total_s());
         let (pushes, bytes, elapsed_s) =
             window.and_then(|samples| deltas(worker.worker, samples)).unwrap_or(all);

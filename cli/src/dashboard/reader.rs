@@ -6,23 +6,22 @@ use std::sync::Arc;
 use windlass_common::ids::{Examples, Step};
 use windlass_common::metric::Metric;
 use windlass_common::plan::{CUSTOM_MODEL, Plan};
-use windlass_common::records::{Evaluation, Summary};
+use windlass_common::records::{COMPLETED, Evaluation, Summary};
 use windlass_common::schedule::ScheduleShape;
 use windlass_common::wire::{Profile, Status, TableStatus, WorkerState};
 use windlass_ps::{LastStatus, STATUS_FILE};
 use windlass_report::live::{
     LiveClient, LiveEvaluation, LiveRun, LiveStudy, LiveTable, LiveWorker, RunPosition, SavedModel,
 };
+use windlass_runs::record::{CHOICE_FILE, RunRecord};
 use windlass_runs::run_dir::clients_file::{CLIENTS_FILE, ClientsFile, LISTED_MAX};
 use windlass_runs::run_dir::ranking::Ranking;
 use windlass_runs::run_dir::{
     BEST_FILE, EVALUATIONS_FILE, EVENTS_FILE, PLAN_FILE, SUMMARY_FILE, read_plan, selects_on_test_set,
 };
-use windlass_study::{DEFAULT_RUN, run_directory};
 
 use super::feed::{LiveState, Sample, StatusFeed};
 use super::files::{JsonFile, Stamp, stamp};
-use super::log::{History, RunLog};
 use super::{processes, sites};
 use crate::launcher::model_history;
 
@@ -40,6 +39,7 @@ pub(super) struct RunSnapshot {
 
 /// Takes snapshots of one run.
 pub(super) struct RunReader {
+    name: String,
     feed: StatusFeed,
     files: RunFiles,
     /// The last snapshot taken without a coordinator. It stays valid until the run's files change.
@@ -49,23 +49,16 @@ pub(super) struct RunReader {
 /// The files of a run directory, as far as they have been read.
 struct RunFiles {
     directory: PathBuf,
-    plan_stamp: Stamp,
-    plan: Result<Plan, String>,
-    log: RunLog,
-    summary: JsonFile<Summary>,
+    /// Those of the files that decide how the others are read.
+    stamps: [Stamp; 2],
+    record: Result<RunRecord, String>,
     last_status: JsonFile<LastStatus>,
     clients: JsonFile<ClientsFile>,
 }
 
-/// The name of a run's directory. A study's unnamed run has that of the study, unless another run has taken it.
-pub(super) fn run_name(directory: &Path) -> String {
-    let name = directory.file_name().unwrap_or_default().to_string_lossy();
-    if run_directory(directory, &name).join(PLAN_FILE).exists() { DEFAULT_RUN.into() } else { name.into() }
-}
-
 impl RunReader {
-    pub(super) fn new(directory: &Path) -> Self {
-        Self { feed: StatusFeed::new(directory), files: RunFiles::new(directory), cached: None }
+    pub(super) fn new(name: String, directory: &Path) -> Self {
+        Self { name, feed: StatusFeed::new(directory), files: RunFiles::new(directory), cached: None }
     }
 
     /// Returns the current state of the run. Must be called on a blocking thread of the runtime.
@@ -78,11 +71,11 @@ impl RunReader {
         {
             return Arc::clone(snapshot);
         }
-        if stamp(&self.files.directory.join(PLAN_FILE)) != self.files.plan_stamp {
+        if RunFiles::stamps(&self.files.directory) != self.files.stamps {
             // The run was resumed with other settings, or another run replaced it.
             self.files = RunFiles::new(&self.files.directory);
         }
-        let snapshot = Arc::new(self.files.snapshot(&live));
+        let snapshot = Arc::new(self.files.snapshot(&self.name, &live));
         self.cached = live.status.is_none().then(|| (stamps, Arc::clone(&snapshot)));
         snapshot
     }
@@ -92,34 +85,39 @@ impl RunFiles {
     fn new(directory: &Path) -> Self {
         Self {
             directory: directory.to_owned(),
-            plan_stamp: stamp(&directory.join(PLAN_FILE)),
-            plan: read_plan(&directory.join(PLAN_FILE)).map_err(|failure| failure.message()),
-            log: RunLog::new(directory),
-            summary: JsonFile::new(directory.join(SUMMARY_FILE)),
+            stamps: Self::stamps(directory),
+            record: read_plan(&directory.join(PLAN_FILE))
+                .map(|plan| RunRecord::new(directory, plan))
+                .map_err(|failure| failure.message()),
             last_status: JsonFile::new(directory.join(STATUS_FILE)),
             clients: JsonFile::new(directory.join(CLIENTS_FILE)),
         }
     }
 
-    fn snapshot(&mut self, live: &LiveState) -> RunSnapshot {
+    fn stamps(directory: &Path) -> [Stamp; 2] {
+        [PLAN_FILE, CHOICE_FILE].map(|name| stamp(&directory.join(name)))
+    }
+
+    fn snapshot(&mut self, name: &str, live: &LiveState) -> RunSnapshot {
         let mut snapshot = RunSnapshot::default();
-        (snapshot.run.name, snapshot.run.phase) = (run_name(&self.directory), "unreachable".into());
-        let plan = match &self.plan {
-            Ok(plan) => plan,
-            Err(error) => {
-                snapshot.run.error.clone_from(error);
-                return snapshot;
-            }
-        };
-        let (history, evaluations) = self.log.read(plan);
-        snapshot.add_log(plan, history, evaluations);
-        let ranking = Ranking::load(&self.directory);
-        let best_round = ranking.as_ref().and_then(Ranking::best);
-        snapshot.run.metric = ranking.map_or_else(|| plan.ranking_metric(), |ranking| ranking.metric);
+        (snapshot.run.name, snapshot.run.phase) = (name.to_owned(), "unreachable".into());
+        let record = self.record.as_mut().map_err(|error| error.clone());
+        let record =
+            match record.and_then(|it| it.refresh().map(|()| &*it).map_err(|failure| failure.message())) {
+                Ok(record) => record,
+                Err(error) => {
+                    snapshot.run.error = error;
+                    return snapshot;
+                }
+            };
+        let plan = &record.plan;
+        snapshot.add_record(record);
+        let best_round = Ranking::load(&self.directory).and_then(|ranking| ranking.best());
+        let evaluations = if record.has_own_metrics() { &[] } else { &record.evaluations[..] };
         snapshot.run.models =
             saved_models(&self.directory, plan, evaluations, (&snapshot.run.metric, best_round));
         if snapshot.run.is_federated {
-            snapshot.add_clients(plan, history, self.clients.read());
+            snapshot.add_clients(record, self.clients.read());
         }
         if let Some(status) = &live.status {
             snapshot.profiles =
@@ -129,14 +127,25 @@ impl RunFiles {
             (run.is_live, run.waiting, run.advice) = (true, status.waiting.clone(), status.advice.clone());
             (run.left_s, run.steps_per_s) =
                 (live.pace.left_s(status), live.pace.rates().map(|rates| rates.steps));
-        } else if let Some(summary) =
-            self.summary.read().filter(|summary| summary.completed || history.has_ended)
+        } else if let Some(reason) =
+            record.end_reason().filter(|&it| it != COMPLETED || record.summary.is_some())
         {
-            if let Some(last) = self.last_status.read() {
-                snapshot.profiles = last.profiles.as_slice().into();
-                snapshot.add_status(&last.status, None);
+            // If server 0 was killed, the summary is that of an earlier launch.
+            let is_current =
+                |summary: &&Summary| summary.completed || summary.examples >= snapshot.run.examples;
+            if let Some(summary) = record.summary.as_ref().filter(is_current) {
+                if let Some(last) = self.last_status.read() {
+                    snapshot.profiles = last.profiles.as_slice().into();
+                    snapshot.add_status(&last.status, None);
+                }
+                snapshot.add_summary(summary);
             }
-            snapshot.add_summary(summary);
+            let run = &mut snapshot.run;
+            match record.summary.as_ref().is_some_and(|summary| summary.completed) {
+                true => (run.phase, run.progress) = ("done".into(), Some(1.0)),
+                false if record.was_interrupted() => run.phase = "interrupted".into(),
+                false => (run.phase, run.error) = ("failed".into(), reason.to_owned()),
+            }
         } else if plan.study.is_some() {
             snapshot.run.waiting = "The study's server is not training this run, or is not reachable.".into();
         } else {
@@ -150,8 +159,10 @@ impl RunFiles {
 }
 
 impl RunSnapshot {
-    fn add_log(&mut self, plan: &Plan, history: &History, evaluations: &[Evaluation]) {
-        let run = &mut self.run;
+    fn add_record(&mut self, record: &RunRecord) {
+        let (run, plan, history) = (&mut self.run, &record.plan, record.history());
+        (run.metric, run.seconds) = (plan.ranking_metric(), record.seconds());
+        run.is_validated = plan.data.validation > 0 || record.reports_validation();
         (run.model, run.mode) = (plan.model.name.clone(), plan.mode_label());
         run.study = plan.study.map(|_| LiveStudy {
             round: history.round_at(u64::MAX).unwrap_or(0),
@@ -161,14 +172,15 @@ impl RunSnapshot {
         run.is_custom_model = plan.model.name == CUSTOM_MODEL;
         (run.is_federated, run.shards) = (plan.mode.local().is_some(), processes::planned_shards(plan));
         (run.curve, run.marks, run.rounds) =
-            (history.curve.clone(), history.marks(), history.rounds.recent());
+            (history.live_curve(), record.markers(), history.rounds.recent());
         if let Some(placeholder) = placeholder_lr(plan) {
             run.curve.iter_mut().for_each(|point| point.rate = point.rate.filter(|&lr| lr != placeholder));
         }
-        let last = history.curve.last().copied().unwrap_or_default();
-        (run.steps, run.examples) = (last.steps, last.position.examples);
-        run.examples_wasted = history.progress.map_or(0, |point| point.examples_wasted);
-        run.evaluations.extend(evaluations.iter().map(|evaluation| LiveEvaluation {
+        let last = history.totals();
+        (run.steps, run.examples, run.examples_wasted) = (last.steps, last.examples, last.examples_wasted);
+        (run.wire_up, run.wire_down) =
+            last.wire_bytes_up.map(|up| (up, last.wire_bytes.saturating_sub(up))).unwrap_or_default();
+        run.evaluations.extend(record.shown_evaluations().map(|evaluation| LiveEvaluation {
             position: RunPosition {
                 examples: evaluation.examples,
                 round: plan.study.and(evaluation.step),
@@ -176,11 +188,12 @@ impl RunSnapshot {
             },
             accuracy: evaluation.metrics.accuracy,
             loss: evaluation.metrics.loss,
-            metrics: evaluation.metrics.metrics.clone(),
+            metrics: evaluation.metrics.metrics,
         }));
     }
 
-    fn add_clients(&mut self, plan: &Plan, history: &History, file: Option<&ClientsFile>) {
+    fn add_clients(&mut self, record: &RunRecord, file: Option<&ClientsFile>) {
+        let plan = &record.plan;
         let client = |client: u32| LiveClient {
             name: file
                 .and_then(|file| file.names.get(client as usize))
@@ -190,7 +203,7 @@ impl RunSnapshot {
                 .and_then(|file| file.class_counts.get(client as usize))
                 .cloned()
                 .unwrap_or_default(),
-            ..history.rounds.clients.get(&client).cloned().unwrap_or_default()
+            ..record.history().rounds.of_client(client)
         };
         self.run.clients = (0..plan.clients.count).take(LISTED_MAX).map(client).collect();
         (self.run.client_count, self.run.classes) = (plan.clients.count, plan.data.schema.classes.clone());
@@ -226,10 +239,6 @@ impl RunSnapshot {
 
     fn add_summary(&mut self, summary: &Summary) {
         let run = &mut self.run;
-        match summary.completed {
-            true => (run.phase, run.progress) = ("done".into(), Some(1.0)),
-            false => (run.phase, run.error) = ("failed".into(), summary.reason.clone()),
-        }
         (run.steps, run.examples, run.examples_wasted) =
             (summary.steps, summary.examples, summary.examples_wasted);
         (run.steps_per_s, run.wire_up, run.wire_down) =
@@ -324,7 +333,7 @@ mod tests {
                 serde_json::to_string(&EventLine { at_us: 1, event }).unwrap() + "\n"
             });
             fs::write(directory.path().join(EVENTS_FILE), lines.concat()).unwrap();
-            let snapshot = RunFiles::new(directory.path()).snapshot(&LiveState::default());
+            let snapshot = RunFiles::new(directory.path()).snapshot("run", &LiveState::default());
             Vec::from_iter(snapshot.run.curve.iter().map(|point| point.rate))
         };
         assert_eq!(learning_rates(CUSTOM_MODEL), [None, Some(0.5)]);

@@ -28,8 +28,10 @@ use crate::launcher::model_history;
 const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 /// Model files are streamed in chunks of this many bytes.
 const CHUNK_BYTES: usize = 1 << 20;
-const NOT_FOUND: HttpError =
-    (StatusCode::NOT_FOUND, "no such run or file\nhint: open / for a list of runs\n");
+const NOT_FOUND: HttpError = (
+    StatusCode::NOT_FOUND,
+    "no such run or file\nhint: open the dashboard's first page for a list of runs\n",
+);
 
 type HttpError = (StatusCode, &'static str);
 type HttpResult = Result<Response, HttpError>;
@@ -48,7 +50,7 @@ pub(super) fn router(registry: RunRegistry, access: Access) -> Router {
     for (tab, path, _) in Tab::ALL {
         let handler =
             move |State(registry): Runs, Path(name): Path<String>, fields: Params, headers: HeaderMap| {
-                page(name.clone(), fields, headers, move |view| {
+                page((name.clone(), tab.root()), fields, headers, move |view| {
                     Some(live::sections(&registry.run(&name)?.run, tab, view))
                 })
             };
@@ -76,12 +78,12 @@ async fn overview(State(registry): Runs, fields: Params, headers: HeaderMap) -> 
         let (snapshots, omitted) = registry.recent();
         Some(live::overview(&runs(&snapshots), omitted, view))
     };
-    page("Windlass".into(), fields, headers, sections).await
+    page(("Windlass".into(), "./"), fields, headers, sections).await
 }
 
 /// Responds with a page or, if the client accepts server-sent events, with a stream of its changed sections.
 async fn page(
-    title: String,
+    (title, root): (String, &'static str),
     Query(fields): Params,
     headers: HeaderMap,
     sections: impl FnOnce(&View) -> Option<Vec<Section>> + Clone + Send + 'static,
@@ -89,7 +91,7 @@ async fn page(
     let view = View::from_query(|name| fields.get(name).map(String::as_str));
     let render = move || sections(&view);
     if headers.get(header::ACCEPT).is_none_or(|accept| accept != "text/event-stream") {
-        return Ok(Html(live::page(&title, &blocking(render).await?)).into_response());
+        return Ok(Html(live::page(&title, root, &blocking(render).await?)).into_response());
     }
     let changes = unfold((render, Vec::new()), |(render, previous)| async move {
         loop {

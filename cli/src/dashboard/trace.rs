@@ -12,7 +12,7 @@ use windlass_process::{Failure, OrExit, Outcome};
 use windlass_report::live::LiveRun;
 
 use super::reader::{RunReader, RunSnapshot};
-use super::registry::run_directories;
+use super::registry::named_runs;
 
 /// How long to wait for the first spans of an active run.
 const SPANS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -24,11 +24,11 @@ const FIRST_SERVER_PID: u32 = 10_000;
 /// # Errors
 /// If there is no run, it has no spans, or the file cannot be written.
 pub(crate) fn export_trace(root: &Path, file: &Path) -> Outcome<PathBuf> {
-    let Some(directory) = run_directories(root).into_iter().next() else {
+    let Some((name, directory)) = named_runs(root).into_iter().next() else {
         return Err(Failure::new(Exit::Input, format!("no runs in {}", root.display()))
             .with_hint("start one with `windlass train`"));
     };
-    let (mut reader, started_at) = (RunReader::new(&directory), Instant::now());
+    let (mut reader, started_at) = (RunReader::new(name, &directory), Instant::now());
     let snapshot = loop {
         let snapshot = reader.snapshot();
         if snapshot.run.workers.iter().any(|worker| !worker.spans.is_empty()) {

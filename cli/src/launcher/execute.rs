@@ -69,9 +69,11 @@ impl PreparedRun {
         let stolen_cpu_share = ticks.and_then(|before| CpuTicks::now()?.stolen_fraction_since(before));
         let result = match result {
             Err(failure) if failure.exit == Exit::Interrupted => Err(failure),
-            result => supervisor.evaluate_deferred(interrupts).await.and(result),
+            result => {
+                supervisor.evaluate_deferred(interrupts).await.and(result).and(supervisor.check_record(""))
+            }
         };
-        let outcome = supervisor.into_outcome();
+        let mut outcome = supervisor.into_outcome();
         let measured = LauncherSummary {
             stolen_cpu_share,
             machine: (options.node.is_none() && hosts.is_empty()).then(|| Hardware::here().machine),
@@ -95,7 +97,8 @@ impl PreparedRun {
             ..LauncherSummary::default()
         };
         if let Err(failure) = result {
-            let mut failure = finish::record_failure(failure, plan, &directory, &outcome, measured, &options);
+            let mut failure =
+                finish::record_failure(failure, plan, &directory, &mut outcome, measured, &options);
             let next = next_commands::hints(&failure, &config, plan, &directory, &outcome, &options);
             failure.problem.hints.extend(next);
             return Err(failure);
@@ -114,11 +117,16 @@ fn add_counts(mut counts: Vec<u32>, earlier: &[u32]) -> Vec<u32> {
     counts
 }
 
-/// Hashes the source files that a command names. Its other files may be outputs, which change with every run.
+/// The source files that a command names. Its other files may be outputs, which change with every run.
+pub(crate) fn source_files(command: &[OsString]) -> impl Iterator<Item = &Path> {
+    command
+        .iter()
+        .map(Path::new)
+        .filter(|path| path.extension().is_some_and(|ending| ending == "py" || ending == "sh"))
+}
+
 fn hash_sources(command: &[OsString]) -> Option<String> {
-    let is_source = |path: &&Path| path.extension().is_some_and(|ending| ending == "py" || ending == "sh");
-    let sources = command.iter().map(Path::new).filter(is_source).filter_map(|path| std::fs::read(path).ok());
-    let sources = Vec::from_iter(sources);
+    let sources = Vec::from_iter(source_files(command).filter_map(|path| std::fs::read(path).ok()));
     (!sources.is_empty()).then(|| format!("{:016x}", xxh3_64(&sources.concat())))
 }
 

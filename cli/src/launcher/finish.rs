@@ -2,19 +2,21 @@
 
 use std::io::ErrorKind;
 use std::path::Path;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use windlass_common::exit::Exit;
 use windlass_common::metric::{AUC, Metric, RMSE};
 use windlass_common::plan::Plan;
-use windlass_common::records::{AccuracySpread, Evaluation, LauncherSummary, Metrics, Summary};
-use windlass_process::{Failure, OrExit, Outcome, remark, shell};
+use windlass_common::records::{
+    AccuracySpread, COMPLETED, Evaluation, Event, EventLine, LauncherSummary, Metrics, Summary,
+};
+use windlass_process::{Failure, OrExit, Outcome, remark, shell, unix_us};
 use windlass_report::metric_label;
+use windlass_runs::record::RunRecord;
 use windlass_runs::run_dir::clients_file::{self, ClientsFile, LISTED_MAX};
-use windlass_runs::run_dir::metrics::MetricsWriter;
-use windlass_runs::run_dir::worker_validations::WorkerValidations;
 use windlass_runs::run_dir::{
-    BEST_FILE, CHECKPOINTS_DIRECTORY, LOGS, MODEL_FILE, model_file, privacy, script_result, summary,
+    BEST_FILE, CHECKPOINTS_DIRECTORY, EVENTS_FILE, LOGS, MODEL_FILE, model_file, privacy, script_result,
+    summary,
 };
 use windlass_worker::models::EvalMetrics;
 
@@ -39,7 +41,7 @@ pub(super) fn write_clients_file(planned: &Planned, directory: &Path) {
 pub(super) fn record_success(
     planned: &Planned,
     directory: &Path,
-    outcome: RunOutcome,
+    mut outcome: RunOutcome,
     measured: LauncherSummary,
     options: &LaunchOptions,
     is_script: bool,
@@ -97,13 +99,11 @@ pub(super) fn record_success(
         let differs = |last: &Evaluation| last.examples < result.examples || last.metrics != result.metrics;
         if launcher.evaluations.last().is_none_or(differs) {
             json_lines::print_evaluation(&result, options)?;
-            MetricsWriter::new(directory, plan).add_evaluation(&result);
+            outcome.metrics.add_evaluation(&result);
             launcher.evaluations.push(result);
         }
     } else if plan.mode.local().is_some() {
-        let last = WorkerValidations::curve(directory).pop().map(|(_, mean)| mean);
-        summary.launcher.validation =
-            last.filter(|mean| mean.round >= summary.steps).map(|mean| mean.to_metrics());
+        summary.launcher.validation = outcome.metrics.record().validation_after(summary.steps);
     }
     summary.launcher.limit = limit::of_run(plan, &summary);
     if is_script {
@@ -113,7 +113,16 @@ pub(super) fn record_success(
     if outcome.reached_target {
         (summary.completed, summary.reason) =
             (true, format!("the target {} is reached", metric_label(&metric)));
+        log_end(directory, COMPLETED);
     }
+    let record = outcome.metrics.finish(Some(summary.clone()));
+    add_times(&mut summary, record, options);
+    let own = record
+        .shown_evaluations()
+        .last()
+        .filter(|_| record.has_own_metrics() && summary.launcher.validation.is_none());
+    summary.launcher.script_result =
+        own.filter(|last| last.examples >= summary.examples).map(|last| last.metrics);
     write_summary_when_there_is_space(directory, &summary)?;
     Ok(summary)
 }
@@ -123,10 +132,13 @@ pub(super) fn record_failure(
     mut failure: Failure,
     plan: &Plan,
     directory: &Path,
-    outcome: &RunOutcome,
+    outcome: &mut RunOutcome,
     measured: LauncherSummary,
     options: &LaunchOptions,
 ) -> Failure {
+    if outcome.metrics.record().end_reason() != Some(&failure.message()) {
+        log_end(directory, &failure.message());
+    }
     // A server that was killed has left no summary, or that of an earlier launch.
     let spent = privacy::spent(directory, plan);
     failure.details.extend(spent.map(|spent| format!("privacy spent so far: {spent}")));
@@ -137,6 +149,8 @@ pub(super) fn record_failure(
         // Server 0 knows the kind even if its exit was noticed before its last message.
         failure.kind = failure.kind.or(summary.failure_kind.filter(|_| failure.exit == Exit::Run));
         (summary.completed, summary.reason, summary.failure_kind) = (false, failure.message(), failure.kind);
+        let record = outcome.metrics.finish(Some(summary.clone()));
+        add_times(&mut summary, record, options);
         summary::write(directory, &summary)
     });
     failure.details.extend(recorded.err().map(|second| second.message()));
@@ -174,6 +188,25 @@ fn add_launcher_fields(summary: &mut Summary, measured: LauncherSummary, options
     let startup = first_step.and_then(|first_step| first_step.duration_since(options.started).ok());
     summary.launcher =
         LauncherSummary { launch_to_first_step_s: startup.map(|time| time.as_secs_f64()), ..measured };
+}
+
+fn add_times(summary: &mut Summary, record: &RunRecord, options: &LaunchOptions) {
+    let ready = record.started_us().map(|us| UNIX_EPOCH + Duration::from_micros(us));
+    // A resumed run was ready before this launch.
+    let startup = ready.and_then(|ready| ready.duration_since(options.started).ok());
+    (summary.launcher.seconds, summary.launcher.startup_s) =
+        (Some(record.seconds()), startup.map(|it| it.as_secs_f64()));
+}
+
+/// Adds why the launcher has ended the run to its log, which outlasts the summary if the run is resumed.
+fn log_end(directory: &Path, reason: &str) {
+    let line =
+        EventLine { at_us: unix_us(Instant::now()), event: Event::Ended { reason: reason.to_owned() } };
+    if directory.join(EVENTS_FILE).exists()
+        && let Err(error) = windlass_ps::append_event(directory, &line)
+    {
+        tracing::debug!(%error, "could not log the end of the run");
+    }
 }
 
 /// Makes the latest checkpoint the final model of a run that stopped at its target.

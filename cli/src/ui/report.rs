@@ -10,13 +10,15 @@ use windlass_runs::run_dir;
 
 /// The width of the tables when standard output is not a terminal.
 const WIDTH: usize = 100;
+/// The file that every finished comparison has.
+pub(crate) const REPORT_FILE: &str = "report.json";
 const FIGURES: &str = "figures";
 
 /// Writes the report's files into `out`, and prints it. Only the files have the warnings that are silenced.
 pub(crate) fn write(comparison: &Comparison, out: &Path) -> Outcome<()> {
     let mut files = vec![
         ("report.html", windlass_report::html(comparison)),
-        ("report.json", windlass_report::json(comparison)),
+        (REPORT_FILE, windlass_report::json(comparison)),
         ("report.csv", windlass_report::csv(comparison)),
         ("curves.csv", windlass_report::curves_csv(comparison)),
         ("clients.csv", windlass_report::clients_csv(comparison)),

@@ -80,6 +80,7 @@ fn quality(summary: &Summary, set: &str) -> Vec<(String, Option<String>)> {
         (format!("{set} loss"), launcher.test_loss.map(|loss| format!("{loss:.4}"))),
         ("other test metrics".into(), Some(others).filter(|text| !text.is_empty())),
         ("validation".into(), launcher.validation.as_ref().map(format_metrics)),
+        ("script's last result".into(), launcher.script_result.as_ref().map(format_metrics)),
         ("client accuracy".into(), clients),
     ]);
     rows
@@ -106,9 +107,14 @@ fn work(summary: &Summary) -> Rows {
         ("  wasted examples", if_any(summary.examples_wasted)),
         ("  clients never used", if_any(unused).map(|unused| format!("{unused} of {}", tallies.len()))),
         ("examples", with_rate(summary.examples, summary.examples_per_s)),
-        ("training time", Some(format!("{:.1} s", summary.training_s))),
-        ("startup time", summary.launcher.launch_to_first_step_s.map(|seconds| format!("{seconds:.2} s"))),
+        ("training time", Some(format!("{:.1} s", seconds(summary)))),
+        ("startup time", summary.launcher.startup_s.map(|seconds| format!("{seconds:.2} s"))),
     ]
+}
+
+/// The training time as reports count it. Without a launcher, a summary has only that of the servers.
+fn seconds(summary: &Summary) -> f64 {
+    summary.launcher.seconds.unwrap_or(summary.training_s)
 }
 
 fn format_norms(UpdateNorms { p10, median, p90, max }: UpdateNorms) -> String {
@@ -122,8 +128,8 @@ fn traffic(summary: &Summary) -> Rows {
     let label = if summary.shared_memory_bytes > 0 { "workers' traffic" } else { "network traffic" };
     let if_used = |count: u64| (count > 0).then(|| bytes(count as f64));
     let (up, down) = (summary.payload_bytes_up, summary.payload_bytes_down);
-    let bandwidth = (summary.training_s > 0.0)
-        .then(|| format!(" ({}/s)", bytes((up + down) as f64 / summary.training_s)));
+    let bandwidth =
+        (seconds(summary) > 0.0).then(|| format!(" ({}/s)", bytes((up + down) as f64 / seconds(summary))));
     vec![
         ("payload", Some(both(up, down) + &bandwidth.unwrap_or_default())),
         (label, Some(both(summary.wire_bytes_up, summary.wire_bytes_down))),

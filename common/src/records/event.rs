@@ -10,7 +10,7 @@ use crate::ids::{
     ClientId, Examples, Incarnation, Lineage, MembershipVersion, Sequence, ServerId, ShardId, Step, Version,
     WorkerId,
 };
-use crate::wire::{ActivityTimes, Outcome, ProfileSource, ServerMeter, SettledPushRecord, Site, Validation};
+use crate::wire::{ActivityTimes, Outcome, ProfileSource, SettledPushRecord, Site, Validation};
 
 /// The description in the [`Event::Membership`] of a site that stops training before its study ends.
 pub const OUT_OF_EPOCHS: &str = "ran out of epochs";
@@ -29,11 +29,6 @@ impl EventLine {
     /// Parses a line of the log, or returns `None` if it is invalid.
     pub fn parse(line: &str) -> Option<Self> {
         serde_json::from_str(line).ok()
-    }
-
-    /// Whether a line holds an [`Event::Applied`]. This is much faster than parsing it.
-    pub fn is_applied(line: &str) -> bool {
-        line.contains(r#""event":"applied""#)
     }
 }
 
@@ -117,8 +112,9 @@ pub enum Event {
     /// A checkpoint failed.
     #[serde(rename = "no checkpoint")]
     NoCheckpoint { number: u64, reason: String },
-    /// The run enters this lineage. Earlier lines count only up to the checkpoint.
-    Restored { lineage: Lineage, checkpoint: Option<u64> },
+    /// The run enters this lineage. Earlier lines count only up to the checkpoint, which has been trained on
+    /// `examples`. Earlier versions did not record those.
+    Restored { lineage: Lineage, checkpoint: Option<u64>, examples: Option<u64> },
     /// The run enters this lineage and resumes from the servers' copies of the shards. All earlier lines count.
     #[serde(rename = "went on")]
     WentOn { lineage: Lineage, primaries: Vec<ServerId>, standbys: Vec<Option<ServerId>> },
@@ -193,8 +189,11 @@ pub struct CurvePoint {
     pub examples: u64,
     /// Examples whose gradients were computed for late or void pushes.
     pub examples_wasted: u64,
-    /// UDP payload in both directions, since the servers were started.
+    /// UDP payload in both directions.
     pub wire_bytes: u64,
+    /// The part of that which the servers received. Earlier versions did not record it, and counted the bytes from 0
+    /// whenever a server started.
+    pub wire_bytes_up: Option<u64>,
     /// Mean loss of the pushes that were applied since the previous point.
     pub loss: Option<f64>,
     /// Mean staleness of the pushes that were applied since the previous point.
@@ -215,7 +214,7 @@ pub struct EvaluationPoint {
     pub traffic: TrafficTotals,
 }
 
-/// The bytes between workers and servers, since the servers were started.
+/// The bytes between workers and servers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TrafficTotals {
     /// Gradient bytes that servers received, after compression.
@@ -226,19 +225,6 @@ pub struct TrafficTotals {
     pub wire_bytes_up: u64,
     /// UDP payload bytes that servers sent.
     pub wire_bytes_down: u64,
-}
-
-impl TrafficTotals {
-    /// Adds the counters of one server.
-    #[must_use]
-    pub fn plus(self, meter: &ServerMeter) -> Self {
-        Self {
-            payload_bytes_up: self.payload_bytes_up + meter.payload_up,
-            payload_bytes_down: self.payload_bytes_down + meter.payload_down,
-            wire_bytes_up: self.wire_bytes_up + meter.training_wire_up(),
-            wire_bytes_down: self.wire_bytes_down + meter.wire_down,
-        }
-    }
 }
 
 impl RoundRecord {

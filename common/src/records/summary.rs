@@ -204,6 +204,15 @@ pub struct LauncherSummary {
     /// The mean of the workers' results of `validate=` for the final model, if nothing else has evaluated it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub validation: Option<Metrics>,
+    /// The last result that the script has reported itself, if it is of the final model and there is no other.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub script_result: Option<Metrics>,
+    /// Seconds of training as reports count them: from when the workers were ready to the end, without pauses.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub seconds: Option<f64>,
+    /// Seconds from the start of the launcher until the workers were ready.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub startup_s: Option<f64>,
     /// Seconds from the start of the launcher to the first step.
     pub launch_to_first_step_s: Option<f64>,
     /// The fraction of CPU time that the hypervisor gave to other virtual machines.

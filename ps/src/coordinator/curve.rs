@@ -58,6 +58,7 @@ impl CurveAccumulator {
             examples: status.examples.0,
             examples_wasted: 0,
             wire_bytes: status.meter.wire_up + status.meter.wire_down,
+            wire_bytes_up: Some(status.meter.wire_up),
             loss: mean(sums.loss_sum, sums.pushes_with_loss),
             staleness: mean(sums.staleness_sum, sums.pushes),
             rate: Some(plan.schedule.rate(goal.position(Step(status.rounds), status.examples), goal.total())),

@@ -3,9 +3,11 @@
 use std::collections::BTreeMap;
 
 use windlass_common::ids::{ServerId, ShardId};
-use windlass_common::records::{EvaluationPoint, Event, EventLine, TrafficTotals};
+use windlass_common::records::{EvaluationPoint, Event, EventLine};
 use windlass_common::wire::ServerMeter;
 use windlass_ps_core::shard::SNAPSHOTS_MAX;
+
+use super::measurements::Measurements;
 
 /// The evaluation points that some shards have reached, but not yet all.
 #[derive(Debug, Default)]
@@ -39,7 +41,12 @@ pub(super) struct ShardArrival {
 
 impl EvaluationPoints {
     /// Returns the line for the event log once all `shards` have reached the point.
-    pub(super) fn add(&mut self, arrival: ShardArrival, shards: u32) -> Option<EventLine> {
+    pub(super) fn add(
+        &mut self,
+        arrival: ShardArrival,
+        shards: u32,
+        measured: &Measurements,
+    ) -> Option<EventLine> {
         // An update can take a shard past a point, which is then never complete.
         if self.0.len() as u64 > SNAPSHOTS_MAX {
             self.0.pop_first();
@@ -58,7 +65,7 @@ impl EvaluationPoints {
             return None;
         }
         let PendingPoint { at_us, examples_wasted, meters, .. } = self.0.remove(&arrival.point)?;
-        let traffic = meters.values().fold(TrafficTotals::default(), TrafficTotals::plus);
+        let traffic = measured.totals_with(meters.values());
         let point = EvaluationPoint { point: arrival.point, examples_wasted, traffic };
         Some(EventLine { at_us, event: Event::EvaluationPoint(point) })
     }
@@ -70,16 +77,24 @@ fn total_bytes(meter: &ServerMeter) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use windlass_common::records::TrafficTotals;
+
     use super::*;
 
     #[test]
     fn each_server_counts_once_with_its_latest_bytes() {
         let mut points = EvaluationPoints::default();
         let mut add = |point, shard: u32, wire_up| {
-            let (meter, server) = (ServerMeter { wire_up, ..ServerMeter::default() }, ServerId(shard / 2));
+            let (meter, server) = (
+                ServerMeter { process: (shard / 2).into(), wire_up, ..ServerMeter::default() },
+                ServerId(shard / 2),
+            );
             let (at_us, examples_wasted) = (70 + u64::from(shard), 5 + u64::from(shard));
-            points
-                .add(ShardArrival { point, shard: ShardId(shard), server, at_us, meter, examples_wasted }, 3)
+            points.add(
+                ShardArrival { point, shard: ShardId(shard), server, at_us, meter, examples_wasted },
+                3,
+                &Measurements::default(),
+            )
         };
         assert_eq!([add(1, 1, 120), add(1, 0, 100), add(2, 0, 900)], [None, None, None]);
         let point = EvaluationPoint {

@@ -59,6 +59,14 @@ fn open_for_append(path: &Path) -> io::Result<File> {
     Ok(file)
 }
 
+/// Adds an event to the log of a run whose server 0 is not running.
+///
+/// # Errors
+/// If the log cannot be written.
+pub fn append_event(run: &Path, line: &EventLine) -> io::Result<()> {
+    open_for_append(&run.join(EVENTS_FILE))?.write_all((serde_json::to_string(line)? + "\n").as_bytes())
+}
+
 impl EventLog {
     /// Opens a run's event log. Appends to the existing log if `is_resuming` is set, and otherwise creates a
     /// new one.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use windlass_common::plan::{CustomRule, Mode, Plan};
 use windlass_common::records::{TrafficTotals, UpdateNorms};
-use windlass_common::wire::ServerMeter;
+use windlass_common::wire::{ServerMeter, Status};
 
 /// The low bits of an f32 norm that the histogram rounds away. That changes it by at most 0.4%.
 const ROUNDED_BITS: u32 = 16;
@@ -21,16 +21,40 @@ pub(crate) struct Measurements {
 
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(super) struct ProcessTraffic {
-    pub(super) totals: TrafficTotals,
+    totals: TrafficTotals,
     pub(super) shared_memory: u64,
     pub(super) node_sums: u64,
 }
 
 impl Measurements {
     pub(super) fn add_meter(&mut self, meter: &ServerMeter) {
-        let (totals, &ServerMeter { process, shared_memory, node_sums, .. }) =
-            (TrafficTotals::default().plus(meter), meter);
+        let &ServerMeter { process, shared_memory, node_sums, .. } = meter;
+        let totals = TrafficTotals {
+            payload_bytes_up: meter.payload_up,
+            payload_bytes_down: meter.payload_down,
+            wire_bytes_up: meter.training_wire_up(),
+            wire_bytes_down: meter.wire_down,
+        };
         self.traffic.insert(process, ProcessTraffic { totals, shared_memory, node_sums });
+    }
+
+    /// The traffic of the whole run, if these are the counters of the servers that have them.
+    pub(super) fn totals_with<'a>(&self, meters: impl IntoIterator<Item = &'a ServerMeter>) -> TrafficTotals {
+        let mut all = Self { traffic: self.traffic.clone(), ..Self::default() };
+        meters.into_iter().for_each(|meter| all.add_meter(meter));
+        TrafficTotals {
+            payload_bytes_up: all.bytes(|it| it.totals.payload_bytes_up),
+            payload_bytes_down: all.bytes(|it| it.totals.payload_bytes_down),
+            wire_bytes_up: all.bytes(|it| it.totals.wire_bytes_up),
+            wire_bytes_down: all.bytes(|it| it.totals.wire_bytes_down),
+        }
+    }
+
+    /// Makes a status show the traffic of the whole run. The core knows only that of the current servers.
+    pub(super) fn complete(&self, Status { meter, .. }: &mut Status) {
+        let totals = self.totals_with([]);
+        (meter.payload_up, meter.payload_down) = (totals.payload_bytes_up, totals.payload_bytes_down);
+        (meter.wire_up, meter.wire_down, meter.published) = (totals.wire_bytes_up, totals.wire_bytes_down, 0);
     }
 
     /// The sum of a counter over all processes.

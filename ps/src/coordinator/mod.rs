@@ -24,4 +24,4 @@ pub(crate) mod thread;
 mod traffic_readings;
 
 pub use decisions::{DECISIONS_FILE, has_run_started};
-pub use event_log::EVENTS_FILE;
+pub use event_log::{EVENTS_FILE, append_event};

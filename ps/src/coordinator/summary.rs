@@ -261,6 +261,7 @@ impl RunTally {
             false => ClientTally { asked: tally.aggregated + tally.late + tally.dropped, ..tally },
         };
         let pushes_of = |worker: WorkerId| self.workers.get(&worker.0).copied().unwrap_or(0);
+        let traffic = self.measured.totals_with([]);
         let (completed, reason, failure_kind) = match stop {
             StopReason::Completed => (true, COMPLETED.to_owned(), None),
             StopReason::Failed { reason, kind } => (false, reason.clone(), *kind),
@@ -304,10 +305,10 @@ impl RunTally {
             steps_per_s: per_second(steps, 1),
             examples_per_s: per_second(self.examples, first_examples),
             train_loss: status.loss,
-            payload_bytes_up: self.measured.bytes(|it| it.totals.payload_bytes_up),
-            payload_bytes_down: self.measured.bytes(|it| it.totals.payload_bytes_down),
-            wire_bytes_up: self.measured.bytes(|it| it.totals.wire_bytes_up),
-            wire_bytes_down: self.measured.bytes(|it| it.totals.wire_bytes_down),
+            payload_bytes_up: traffic.payload_bytes_up,
+            payload_bytes_down: traffic.payload_bytes_down,
+            wire_bytes_up: traffic.wire_bytes_up,
+            wire_bytes_down: traffic.wire_bytes_down,
             shared_memory_bytes: self.measured.bytes(|it| it.shared_memory),
             node_sum_bytes: self.measured.bytes(|it| it.node_sums),
             update_norms: self.measured.update_norms(),

@@ -93,8 +93,11 @@ pub(crate) fn spawn(
     let core = match restore {
         Some(restore) => {
             if restore.previous_placement.is_none() {
-                let checkpoint = restore.checkpoint;
-                log.write(&EventLine { at_us: now.0, event: LoggedEvent::Restored { lineage, checkpoint } });
+                let (checkpoint, examples) = (restore.checkpoint, Some(counters.tally.examples()));
+                log.write(&EventLine {
+                    at_us: now.0,
+                    event: LoggedEvent::Restored { lineage, checkpoint, examples },
+                });
                 if plan.cluster.replicas > 0 {
                     // Log the counters, because a failover recounts from here and the checkpoint may have
                     // been deleted by then.
@@ -489,6 +492,9 @@ impl CoordinatorThread {
             welcome.checkpoints.clone_from(&self.checkpoints.location);
             welcome.initial_state =
                 with_logged_records(welcome.initial_state.clone(), &self.acknowledged_records, &self.plan);
+        }
+        if let Body::Status(status) = &mut body {
+            self.tally.measured.complete(status);
         }
         let worker = if let Role::Worker(worker) = connection.peer() { worker } else { WorkerId(0) };
         let envelope = Envelope {

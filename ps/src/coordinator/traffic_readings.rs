@@ -2,9 +2,11 @@
 
 use std::time::Instant;
 
-use windlass_common::records::{Event, EventLine, TrafficTotals};
+use windlass_common::records::{Event, EventLine};
 use windlass_common::wire::ServerMeter;
 use windlass_ps_core::SessionId;
+
+use super::measurements::Measurements;
 
 /// The time since the first reading, divided by this number, is the shortest interval between two. A script that logs
 /// in every step thus causes a few thousand readings in total, each of which is at most 0.5% late.
@@ -22,7 +24,7 @@ pub(super) struct TrafficReadings {
 #[derive(Debug)]
 struct Reading {
     at_us: u64,
-    totals: TrafficTotals,
+    meters: Vec<ServerMeter>,
     /// The servers that have not replied yet.
     missing: Vec<SessionId>,
 }
@@ -43,14 +45,14 @@ impl TrafficReadings {
         *self = Self {
             is_requested: false,
             times: Some((first, now + (now - first) / SPACING_DIVISOR)),
-            open: Some(Reading { at_us, totals: TrafficTotals::default().plus(own), missing: others }),
+            open: Some(Reading { at_us, meters: vec![*own], missing: others }),
         };
     }
 
     pub(super) fn add(&mut self, server: SessionId, meter: &ServerMeter) {
         if let Some(reading) = self.open.as_mut().filter(|reading| reading.missing.contains(&server)) {
             reading.missing.retain(|&other| other != server);
-            reading.totals = reading.totals.plus(meter);
+            reading.meters.push(*meter);
         }
     }
 
@@ -60,15 +62,17 @@ impl TrafficReadings {
     }
 
     /// Returns the line for the event log once all servers have replied.
-    pub(super) fn take_complete(&mut self) -> Option<EventLine> {
-        let Reading { at_us, totals, .. } = self.open.take_if(|reading| reading.missing.is_empty())?;
-        Some(EventLine { at_us, event: Event::Traffic(totals) })
+    pub(super) fn take_complete(&mut self, measured: &Measurements) -> Option<EventLine> {
+        let Reading { at_us, meters, .. } = self.open.take_if(|reading| reading.missing.is_empty())?;
+        Some(EventLine { at_us, event: Event::Traffic(measured.totals_with(&meters)) })
     }
 }
 
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
+
+    use windlass_common::records::TrafficTotals;
 
     use super::*;
 
@@ -78,11 +82,11 @@ mod tests {
         let meter = ServerMeter { wire_down: 5, ..ServerMeter::default() };
         readings.begin(now, 7, &meter, vec![SessionId(1), SessionId(2)]);
         readings.on_session_lost(SessionId(2));
-        assert_eq!((readings.take_complete(), readings.due(now)), (None, Some(now)));
+        assert_eq!((readings.take_complete(&Measurements::default()), readings.due(now)), (None, Some(now)));
         readings.begin(now, 8, &meter, vec![SessionId(1)]);
-        (0..2).for_each(|_| readings.add(SessionId(1), &meter));
+        (0..2).for_each(|_| readings.add(SessionId(1), &ServerMeter { process: 1, ..meter }));
         let event = Event::Traffic(TrafficTotals { wire_bytes_down: 10, ..TrafficTotals::default() });
-        assert_eq!(readings.take_complete(), Some(EventLine { at_us: 8, event }));
+        assert_eq!(readings.take_complete(&Measurements::default()), Some(EventLine { at_us: 8, event }));
     }
 
     #[test]
@@ -93,7 +97,7 @@ mod tests {
             if readings.due(now).is_some_and(|due| due <= now) {
                 readings.begin(now, 0, &ServerMeter::default(), Vec::new());
             }
-            count += readings.take_complete().iter().count();
+            count += readings.take_complete(&Measurements::default()).iter().count();
         }
         assert!((1_000..1_500).contains(&count), "{count}");
     }

@@ -7,7 +7,7 @@ use windlass_common::metric::{ACCURACY, LOSS, Metric};
 use super::chart::{ChartLine, LineChart};
 use super::data::{EventMarker, LiveEvaluation, LivePoint, LiveRun, evaluation_set};
 use super::markup::{Cell, Section, mode_color, run_url, table};
-use super::view::{View, XAxis};
+use super::view::{Tab, View, XAxis};
 use crate::format::Unit;
 use crate::metric::{metric_label, plotted, plotted_max, unit_of};
 
@@ -28,8 +28,11 @@ pub(super) fn sections(run: &LiveRun, view: &View) -> Vec<Section> {
     let rows = run.marks.iter().rev().map(row);
     let events =
         table("Events", ["time", "type", "event"], rows, "These events are also marked in the charts.");
-    [charts(&[run], &run.marks, view), vec![Section::new("events", events), saved_models_section(run)]]
-        .concat()
+    [
+        charts(&[run], &run.marks, view),
+        vec![Section::new("events", events), saved_models_section(run, Tab::Run)],
+    ]
+    .concat()
 }
 
 /// Renders the view controls and all charts, with one line per run.
@@ -88,9 +91,9 @@ pub(super) fn charts(runs: &[&LiveRun], marks: &[EventMarker], view: &View) -> V
 }
 
 /// Renders the table of saved global models, with download links.
-pub(super) fn saved_models_section(run: &LiveRun) -> Section {
+pub(super) fn saved_models_section(run: &LiveRun, tab: Tab) -> Section {
     let rows = run.models.iter().map(|model| {
-        let link = Cell::link(&format!("{}/models/{}", run_url(run), model.file), &model.file);
+        let link = Cell::link(&format!("{}/models/{}", run_url(tab.root(), run), model.file), &model.file);
         let value =
             Cell::optional(unit_of(&run.metric), model.metric_value.filter(|_| run.metric.name != ACCURACY));
         [link, Cell::bytes(Some(model.bytes)), value, Cell::optional(Unit::Fraction, model.accuracy)]

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 use windlass_common::metric::{AUC, Metric};
+use windlass_common::wire::ActivityTimes;
 
 use crate::metric::is_accuracy_or_loss;
 
@@ -20,6 +21,9 @@ pub struct LiveRun {
     pub is_custom_model: bool,
     /// The training mode, with its options.
     pub mode: String,
+    /// Whether the evaluations are of a validation set, rather than a test set.
+    #[serde(skip)]
+    pub is_validated: bool,
     /// Whether the mode is federated, so that clients take local steps.
     pub is_federated: bool,
     /// The phase from the run's status, or `unreachable` if the run has not ended and its coordinator does
@@ -29,6 +33,8 @@ pub struct LiveRun {
     pub is_live: bool,
     /// The completed fraction of training, from 0 to 1, if known.
     pub progress: Option<f64>,
+    /// The seconds of training so far, without pauses.
+    pub seconds: f64,
     /// The estimated time remaining in seconds, if known.
     pub left_s: Option<f64>,
     /// The number of optimizer steps so far.
@@ -83,9 +89,9 @@ pub struct LiveRun {
 
 /// The name of the data that these runs are evaluated on. The sites of a study validate its models.
 pub(super) fn evaluation_set(runs: &[&LiveRun]) -> &'static str {
-    match runs.iter().filter(|run| run.study.is_some()).count() {
+    match runs.iter().filter(|run| run.is_validated || run.study.is_some()).count() {
         0 => "test",
-        studies if studies == runs.len() => "validation",
+        validated if validated == runs.len() => "validation",
         _ => "held-out",
     }
 }
@@ -170,7 +176,7 @@ pub struct EventMarker {
     /// The run's progress when the event occurred.
     #[serde(flatten)]
     pub position: RunPosition,
-    /// The type of event: `membership`, `checkpoint`, `recovery` or `failure`.
+    /// The type of event: `membership`, `checkpoint`, `recovery`, `failure` or `stop`.
     pub kind: &'static str,
     /// A description of the event.
     pub what: String,
@@ -196,6 +202,15 @@ impl TimeBreakdown {
     /// Returns the total seconds over all activities.
     pub fn total_s(&self) -> f64 {
         self.pull_s + self.compute_s + self.encode_s + self.push_s + self.wait_s + self.update_s
+    }
+}
+
+impl From<&ActivityTimes> for TimeBreakdown {
+    fn from(times: &ActivityTimes) -> Self {
+        let &ActivityTimes { pushes, pull_us, compute_us, encode_us, push_us, wait_us, update_us } = times;
+        let [pull_s, compute_s, encode_s, push_s, wait_s, update_s] =
+            [pull_us, compute_us, encode_us, push_us, wait_us, update_us].map(|us| us as f64 / 1e6);
+        Self { pushes, pull_s, compute_s, encode_s, push_s, wait_s, update_s }
     }
 }
 

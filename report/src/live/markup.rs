@@ -116,13 +116,13 @@ pub(super) fn number(unit: Unit, value: Option<f64>) -> String {
     format_value(unit, value.unwrap_or(f64::NAN))
 }
 
-/// Returns the URL path of a run's overview page.
-pub(super) fn run_url(run: &LiveRun) -> String {
+/// Returns the URL of a run's overview page. `root` leads from the current page to the list of runs.
+pub(super) fn run_url(root: &str, run: &LiveRun) -> String {
     let byte = |byte: u8| match byte.is_ascii_alphanumeric() || b"-_.".contains(&byte) {
         true => char::from(byte).to_string(),
         false => format!("%{byte:02X}"),
     };
-    format!("/runs/{}", run.name.bytes().map(byte).collect::<String>())
+    format!("{root}runs/{}", run.name.bytes().map(byte).collect::<String>())
 }
 
 /// Returns the CSS color class for a worker or shard ID.

@@ -47,8 +47,8 @@ pub fn sections(run: &LiveRun, tab: Tab, view: &View) -> Vec<Section> {
 }
 
 /// Wraps sections in a complete HTML page. The page subscribes to server-sent events at its own URL to
-/// receive changed sections.
-pub fn page(title: &str, sections: &[Section]) -> String {
+/// receive changed sections. `root` leads from the page to the list of runs.
+pub fn page(title: &str, root: &str, sections: &[Section]) -> String {
     let body: String = sections
         .iter()
         .map(|Section { id, html }| format!("<section id=\"{id}\">{html}</section>\n"))
@@ -65,11 +65,11 @@ pub fn page(title: &str, sections: &[Section]) -> String {
 {STYLE}{1}{LIVE_STYLE}</style>
 </head>
 <body>
-<header><a href="/">All runs</a> <h1>{0}</h1> <span id="link" role="status">connecting</span></header>
+<header><a href="{root}">All runs</a> <h1>{0}</h1> <span id="link" role="status">connecting</span></header>
 <main>
 {body}</main>
 <div id="cursor" hidden></div><output id="readout" hidden></output>
-<script src="/live.js"></script>
+<script src="{root}live.js"></script>
 </body>
 </html>
 "#,

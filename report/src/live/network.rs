@@ -60,7 +60,7 @@ fn coordinator_node(run: &LiveRun) -> GraphNode {
     let health = match run.phase.as_str() {
         "failed" | "unreachable" => "bad",
         "gathering" => "waits",
-        "done" => "away",
+        "done" | "interrupted" => "away",
         _ => "good",
     };
     GraphNode { name: "coordinator".into(), detail: "server 0".into(), health, state: run.phase.clone() }

@@ -64,7 +64,7 @@ pub(super) fn sections(run: &LiveRun) -> Vec<Section> {
             servers.html(reported.iter().map(|round| (run.round_number(round.round), round.server_times))),
         ),
         Section::new("round-times", duration_chart(run)),
-        saved_models_section(run),
+        saved_models_section(run, super::Tab::Rounds),
         Section::new("cohorts", cohort_table(run)),
     ]
 }

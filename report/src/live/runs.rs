@@ -22,7 +22,7 @@ pub fn overview(runs: &[&LiveRun], omitted_count: usize, view: &View) -> Vec<Sec
         let last = run.evaluations.last().cloned().unwrap_or_default();
         let other = run.other_metric();
         [
-            Cell::link(&run_url(run), &run.name),
+            Cell::link(&run_url("./", run), &run.name),
             Cell::text(model_name(run)),
             Cell::with_dot(&mode_color(run), &run.mode),
             Cell::text(&run.phase),
@@ -41,7 +41,7 @@ pub fn overview(runs: &[&LiveRun], omitted_count: usize, view: &View) -> Vec<Sec
     let note = if omitted_count == 0 {
         String::new()
     } else {
-        format!("Older runs not listed: {omitted_count}. Open them at /runs/NAME.")
+        format!("Older runs not listed: {omitted_count}. Open them at runs/NAME.")
     };
     let list = match runs.is_empty() {
         true => "<p>No runs yet. Start one with <code>windlass train</code>.</p>".to_owned(),
@@ -63,6 +63,7 @@ pub(super) fn status_header(run: &LiveRun) -> String {
         [metric_label(&other), "accuracy", "loss"].map(|name| format!("{} {name}", evaluation_set(&[run])));
     let mut tiles = vec![("phase", run.phase.clone())];
     tiles.extend(run.study.as_ref().map(LiveStudy::position).map(|position| ("progress", position)));
+    tiles.push(("training time", format!("{:.1} s", run.seconds)));
     tiles.push(("time left", run.left_s.map_or_else(|| "–".to_owned(), duration)));
     tiles.extend(
         last.metrics.get(&other.name).map(|&value| (other_name.as_str(), format_metric(&other, value))),
@@ -102,10 +103,10 @@ pub(super) fn status_header(run: &LiveRun) -> String {
 }
 
 /// The links to the pages of a run.
-pub(super) fn tabs(run: &LiveRun, current: Tab) -> String {
+pub(super) fn tabs(run: &LiveRun, current_tab: Tab) -> String {
     let link = |(tab, path, title)| {
-        let current = if tab == current { " aria-current=\"page\"" } else { "" };
-        format!("<a href=\"{}{path}\"{current}>{title}</a>", run_url(run))
+        let current = if tab == current_tab { " aria-current=\"page\"" } else { "" };
+        format!("<a href=\"{}{path}\"{current}>{title}</a>", run_url(current_tab.root(), run))
     };
     let tabs = Tab::ALL.into_iter().filter(|(tab, ..)| *tab != Tab::Rounds || run.is_federated);
     format!("<nav>{}</nav>", tabs.map(link).collect::<String>())

@@ -57,7 +57,7 @@ fn user_supplied_names_are_escaped() {
     let view = View::default();
     let pages = Tab::ALL.map(|(tab, ..)| sections(&run, tab, &view));
     for sections in pages.into_iter().chain([overview(&[&run], 0, &view)]) {
-        let page = page(&run.name, &sections);
+        let page = page(&run.name, "./", &sections);
         assert_eq!(page.matches("<script").count(), 1, "{page}");
         assert!(page.contains("&lt;script&gt;") && !page.contains("\"x"), "{page}");
     }

@@ -30,6 +30,11 @@ impl Tab {
         (Self::Servers, "/servers", "Servers"),
         (Self::Rounds, "/rounds", "Rounds"),
     ];
+
+    /// The URL of the list of runs, relative to this tab. Every link is relative, so that a proxy can add a path prefix.
+    pub fn root(self) -> &'static str {
+        if self == Self::Run { "../" } else { "../../" }
+    }
 }
 
 /// The quantity on the horizontal axis of the training curves.

@@ -172,6 +172,6 @@ fn timeline(run: &LiveRun) -> String {
         "{}<p class=\"note\"><a href=\"{}/trace.json\" download>Download the full trace</a> of all workers, shards and \
          standbys to open it in Perfetto.</p>",
         with_tooltips(&figure, &workers.iter().map(readout).collect::<Vec<_>>()),
-        run_url(run)
+        run_url(super::Tab::Workers.root(), run)
     )
 }

@@ -2,15 +2,9 @@
 
 mod datasets;
 mod learning;
-mod logged;
-mod metric_choice;
-mod progress;
-mod record;
 mod result;
-mod script_metrics;
 pub mod settings;
 mod sites;
-mod timeline;
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -28,11 +22,9 @@ use windlass_report::{
 use crate::evaluation::dataset::is_built_in;
 use crate::evaluation::family::RunData;
 use crate::evaluation::warnings::{majority_fraction, unreported_metric};
-use crate::run_dir::{is_script_plan, script_name};
+use crate::record::RunRecord;
+use crate::run_dir::{INITIAL_FILE, is_script_plan, script_name};
 use datasets::Datasets;
-pub use logged::VALIDATION_PREFIX;
-pub use metric_choice::MetricChoice;
-pub use record::RunRecord;
 
 /// The settings that describe emulated conditions.
 const EMULATED: [&str; 8] = [
@@ -106,7 +98,7 @@ pub struct Row {
 #[derive(Debug)]
 pub enum Run {
     Recorded(Box<RunRecord>),
-    NotStarted { seed: u64, reason: String },
+    NotStarted { seed: u64, status: RunStatus },
 }
 
 impl Run {
@@ -151,9 +143,13 @@ impl Row {
 impl RunRecord {
     /// The run's settings, as the report lists them.
     pub fn settings(&self) -> Vec<Setting> {
-        let initial = self.timeline.initial_model.as_ref();
+        let mut summary = self.summary.clone().unwrap_or_default();
+        if self.plan.study.is_some() && self.summary.is_some() {
+            let digest = windlass_checkpoint::file_digest(&self.directory.join(INITIAL_FILE)).ok();
+            summary.launcher.init_from = digest.map(|digest| format!("{INITIAL_FILE} (#{digest:.8})"));
+        }
         let mut settings =
-            settings::of_run(&self.plan, self.summary.as_ref().unwrap_or(&Summary::default()), initial);
+            settings::of_run(&self.plan, &summary, self.history().script.initial_model.as_ref());
         settings.retain(|setting| setting.name != "evaluate-every" || !self.has_own_metrics());
         settings
     }
@@ -304,9 +300,9 @@ fn run_result(run: &mut Run, target: Option<f64>, datasets: &mut Datasets) -> Ru
             record.evaluate_final_model(scorer);
             record.result(target, scorer.ok().map(|scorer| majority_fraction(&scorer.label_counts())))
         }
-        Run::NotStarted { seed, reason } => RunResult {
+        Run::NotStarted { seed, status } => RunResult {
             seed: *seed,
-            outcome: RunStatus::Failed { reason: reason.clone() },
+            outcome: status.clone(),
             best_accuracy: f64::NAN,
             examples_per_s: f64::NAN,
             staleness_mean: f64::NAN,

@@ -6,8 +6,12 @@ use windlass_common::plan::{Mode, Plan, ROUNDS_MAX, Sampler};
 use windlass_common::records::{COMPLETED, Evaluation, EvaluationPoint, Metrics, Summary, TrafficTotals};
 use windlass_report::{ClientContribution, Cost, LearningCurvePoint, RunResult, find_crossing, metric_label};
 
-use super::{RunRecord, learning};
-use crate::run_dir::privacy;
+use super::learning;
+use crate::evaluation::family::{Family, RunData};
+use crate::evaluation::load_data;
+use crate::evaluation::scorer::Scorer;
+use crate::record::RunRecord;
+use crate::run_dir::{MODEL_FILE, privacy};
 
 impl RunRecord {
     /// The run as the report shows it. `majority` is the accuracy of always predicting the most common class.
@@ -32,7 +36,7 @@ impl RunRecord {
             privacy: privacy::spent(&self.directory, &self.plan).or(summary.privacy),
             rounds: summary.rounds,
             rounds_abandoned: summary.rounds_abandoned,
-            rounds_undone: self.timeline.rounds_undone,
+            rounds_undone: self.history().rounds.undone,
             rounds_missing: self.rounds_missing(),
             absent_workers: (!summary.worker_pushes.is_empty()).then(|| absent.map(u64::from).collect()),
             time_includes_loading: self.is_of_earlier_version()
@@ -42,12 +46,12 @@ impl RunRecord {
             examples_unevaluated: self
                 .final_evaluation()
                 .map_or(0, |last| summary.examples.saturating_sub(last.examples)),
-            coupled_steps: self.timeline.coupled_steps,
+            coupled_steps: self.history().script.coupled_steps,
             overlaps: self.overlaps(),
             setup_bytes: self
                 .started_us()
-                .filter(|_| !self.timeline.ready_us.is_empty())
-                .and_then(|at_us| self.timeline.traffic_at(at_us))
+                .filter(|_| self.history().script.was_ready)
+                .and_then(|at_us| self.history().traffic_at(at_us))
                 .map(|it| it.wire_bytes_up + it.wire_bytes_down),
             learned_nothing: self.learned_nothing(majority),
             missing: self.missing(&curve),
@@ -59,6 +63,31 @@ impl RunRecord {
             examples_late: summary.examples_wasted,
             client_contributions: self.contributions(summary),
             curve,
+        }
+    }
+
+    /// Evaluates the final model unless a launcher has. `scorer` is the run's data, or the reason why it is missing.
+    pub(super) fn evaluate_final_model(&mut self, scorer: Result<&Scorer, &str>) {
+        let (Some(summary), None) = (self.completed(), self.final_evaluation()) else { return };
+        let evaluate =
+            |data: &dyn RunData| data.evaluate_file(&self.directory.join(MODEL_FILE), &self.plan, None);
+        let metrics = match scorer {
+            Ok(scorer) => evaluate(scorer).map_err(|failure| failure.message()),
+            Err(reason) if Family::of_plan(&self.plan).is_in_memory() => Err(reason.to_owned()),
+            _ => load_data(&self.plan, None)
+                .and_then(|data| evaluate(&*data))
+                .map_err(|failure| failure.message()),
+        };
+        match metrics {
+            Ok(metrics) => {
+                let evaluation = Evaluation::new(&self.plan, summary.examples, summary.steps, metrics);
+                self.evaluations.push(Evaluation {
+                    pushes: summary.pushes,
+                    at_us: summary.last_step_us,
+                    ..evaluation
+                });
+            }
+            Err(reason) => self.not_evaluated = Some(reason),
         }
     }
 
@@ -82,19 +111,21 @@ impl RunRecord {
         const FIRST_BUCKET_PARAMETERS: u64 = 1 << 18;
         if self.plan.is_process_group() && self.plan.is_averaging() {
             return self
-                .timeline
+                .history()
+                .script
                 .initial_model
                 .as_ref()
                 .map(|model| model.parameters > FIRST_BUCKET_PARAMETERS);
         }
-        self.timeline
+        self.history()
+            .script
             .overlaps
             .filter(|_| self.plan.mode.local().is_none() && self.plan.training.interval.is_none())
     }
 
     fn curve(&self) -> Vec<LearningCurvePoint> {
         let point = |evaluation: &Evaluation| {
-            let recorded = evaluation.point.and_then(|point| self.timeline.point(point));
+            let recorded = evaluation.point.and_then(|point| self.history().points.get(&point).copied());
             let steps = evaluation.step.unwrap_or(evaluation.pushes);
             let is_final = self.final_evaluation().is_some_and(|last| std::ptr::eq(last, evaluation));
             let (at_us, cost) = match (recorded, is_final.then(|| self.end()).flatten()) {
@@ -113,7 +144,7 @@ impl RunRecord {
     fn cost_at(&self, at_us: u64) -> Option<EvaluationPoint> {
         let at_end = || self.summary.as_ref().filter(|_| !self.predates_milestones()).map(total_traffic);
         Some(EvaluationPoint {
-            traffic: self.timeline.traffic_at(at_us).or_else(at_end)?,
+            traffic: self.history().traffic_at(at_us).or_else(at_end)?,
             ..EvaluationPoint::default()
         })
     }
@@ -128,13 +159,8 @@ impl RunRecord {
         };
         let steps = if matches!(self.plan.mode, Mode::Fedavg(_)) { summary.rounds } else { summary.steps };
         let last = self.final_evaluation();
-        // An evaluation point can follow the last step of shard 0, for example if the last rounds are abandoned.
-        let points = self.evaluations.iter().filter_map(|evaluation| self.timeline.point(evaluation.point?));
-        // A script's own validation is on the clock.
-        let own_us = last.filter(|_| self.has_own_metrics()).map(|last| last.at_us);
-        let at_us = points.map(|(at_us, _)| at_us).chain(own_us).fold(summary.last_step_us, u64::max);
         let metrics = last.map(|last| last.metrics.clone()).unwrap_or_default();
-        Some(self.point(at_us, (steps, summary.pushes, summary.examples), Some(cost), &metrics))
+        Some(self.point(self.end_us(), (steps, summary.pushes, summary.examples), Some(cost), &metrics))
     }
 
     fn point(
@@ -144,7 +170,7 @@ impl RunRecord {
         cost: Option<EvaluationPoint>,
         metrics: &Metrics,
     ) -> LearningCurvePoint {
-        let bytes = cost.filter(|_| !self.timeline.has_pauses()).map(|cost| cost.traffic);
+        let bytes = cost.filter(|_| self.history().has_total_traffic()).map(|cost| cost.traffic);
         let downloads = match &self.plan.mode {
             // A selected client downloads the model even if it drops out or is too late.
             Mode::Fedavg(fedavg) if !matches!(fedavg.sampler, Sampler::List { .. }) => {
@@ -155,9 +181,7 @@ impl RunRecord {
         let separate =
             |bytes: TrafficTotals| Some(bytes.payload_bytes_up + downloads * separate_download(&self.plan)?);
         LearningCurvePoint {
-            seconds: self
-                .started_us()
-                .map_or(f64::NAN, |started_us| self.timeline.seconds(started_us, at_us)),
+            seconds: self.seconds_at(at_us),
             steps,
             pushes,
             gradient_evaluations: examples + cost.map_or(0, |cost| cost.examples_wasted),
@@ -196,7 +220,7 @@ impl RunRecord {
             .local()
             .is_some_and(|local| self.plan.heterogeneity.dropout + local.stragglers > 0.0);
         let has_curve = self.evaluations.len() > usize::from(self.final_evaluation().is_some());
-        let is_paused = self.timeline.has_pauses();
+        let is_paused = !self.history().has_total_traffic();
         let notes = [
             (
                 is_earlier,
@@ -259,7 +283,7 @@ impl RunRecord {
             }
         };
         match self.plan.study {
-            Some(_) => self.timeline.trainers.iter().map(|site| contribution(site.0)).collect(),
+            Some(_) => self.history().trainers.iter().map(|site| contribution(site.0)).collect(),
             None => (0..clients.count).map(contribution).collect(),
         }
     }

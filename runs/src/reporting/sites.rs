@@ -7,10 +7,9 @@ use windlass_common::wire::Validation;
 use windlass_report::format::{join_list, pluralize};
 use windlass_report::{Comparison, SiteResult};
 
-use super::RunRecord;
+use crate::record::{RunRecord, Validations, final_round};
 use crate::run_dir::ranking::Ranking;
 use crate::run_dir::received::stored_result;
-use crate::run_dir::validations::{Validations, final_round};
 
 /// Whose data a result is about: a site's name, and for a combiner, the sites that it covered.
 type Source = (String, Option<u32>);
@@ -46,8 +45,7 @@ impl Rounds {
 /// validate after the end are external, and stay out of the means. Returns warnings about what is omitted.
 pub(super) fn use_common_sites(records: &mut [&mut RunRecord]) -> Vec<String> {
     let present = BTreeSet::from_iter(records.iter().flat_map(|record| sources_during(record)));
-    let runs =
-        Vec::from_iter(records.iter().map(|record| Rounds::new(Validations::all(&record.directory), record)));
+    let runs = Vec::from_iter(records.iter().map(|record| Rounds::new(record.all_validations(), record)));
     let mut common = present.clone();
     for (record, rounds) in records.iter().zip(&runs) {
         if let Some(last) = record.evaluations.last().and_then(|last| rounds.0.get(&last.step?)) {
@@ -67,7 +65,7 @@ pub(super) fn use_common_sites(records: &mut [&mut RunRecord]) -> Vec<String> {
 }
 
 fn sources_during(record: &RunRecord) -> BTreeSet<Source> {
-    let Validations { names, by_round, .. } = Validations::during(&record.directory);
+    let Validations { names, by_round, .. } = &record.history().validations;
     by_round
         .values()
         .flatten()
@@ -77,8 +75,8 @@ fn sources_during(record: &RunRecord) -> BTreeSet<Source> {
 
 /// Names the sites whose updates a run has rejected, if any.
 pub(super) fn rejection_warning(record: &RunRecord) -> Option<String> {
-    let rejections = Some(&record.timeline.rejections).filter(|rejections| !rejections.is_empty())?;
-    let names = Validations::during(&record.directory).names;
+    let rejections = Some(&record.history().rejections).filter(|rejections| !rejections.is_empty())?;
+    let names = &record.history().validations.names;
     let counts = rejections
         .iter()
         .filter_map(|(site, &count)| Some(format!("{} of {}", pluralize(count, "update"), names.get(site)?)));
@@ -143,7 +141,7 @@ pub(super) fn results(records: &[&mut RunRecord]) -> Vec<SiteResult> {
 }
 
 fn results_of(record: &RunRecord, run: &str) -> Vec<SiteResult> {
-    let Validations { names, by_round, .. } = Validations::all(&record.directory);
+    let Validations { names, by_round, .. } = record.all_validations();
     let last = record.completed().map(|summary| final_round(&record.plan, summary));
     let best = Ranking::load(&record.directory).and_then(|ranking| ranking.best());
     // A combiner receives its best model from the server above.

@@ -5,8 +5,6 @@ pub mod clients_file;
 pub mod discovery;
 pub mod last_status;
 mod location;
-pub mod logged;
-pub mod metrics;
 pub mod model_file;
 pub mod privacy;
 pub mod ranking;
@@ -17,14 +15,15 @@ pub mod summary;
 pub mod tail;
 pub mod tensorboard;
 pub mod transcript;
-pub mod validations;
-pub mod worker_validations;
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
 use windlass_common::exit::Exit;
+use windlass_common::ids::WorkerId;
 use windlass_common::plan::{CUSTOM_MODEL, Plan, TEXT_BYTES_MAX};
+use windlass_common::wire::Validation;
 pub use windlass_ps::{
     CHECKPOINTS_DIRECTORY, DECISIONS_FILE, EVENTS_FILE, MODEL_FILE, PLAN_FILE, SUMMARY_FILE,
 };
@@ -34,8 +33,15 @@ use windlass_process::Failure;
 use windlass_process::OrExit;
 use windlass_process::Outcome;
 
+/// The sites' results for one model.
+pub type SiteResults = BTreeMap<WorkerId, Validation>;
+
 /// The default parent of run directories.
 pub const RUNS: &str = "runs";
+/// The subdirectory of a comparison with the trials of `--lr auto`.
+pub const TRIALS: &str = "rates";
+/// The subdirectory of a comparison with the baseline of a built-in model.
+pub const BASELINES: &str = "baselines";
 /// The model with the best evaluation, if that is not the final one.
 pub const BEST_FILE: &str = "best.safetensors";
 /// In a study, the copy of `--init-from`.

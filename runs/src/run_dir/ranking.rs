@@ -12,7 +12,7 @@ use windlass_common::metric::{LOSS, Metric};
 use windlass_common::wire::Validation;
 use windlass_process::{OrExit, Outcome};
 
-use super::validations::SiteResults;
+use super::SiteResults;
 
 const RANKING_FILE: &str = "best.json";
 /// The most candidates, each of which takes the disk space of a model.

@@ -5,10 +5,8 @@ use std::io::{BufRead, BufReader, Seek, SeekFrom};
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
-use windlass_common::records::EventLine;
-use windlass_ps::is_push_event;
-
 /// Follows a growing file and folds its lines into a state.
+#[derive(Debug)]
 pub struct Tail<T> {
     path: PathBuf,
     inode: u64,
@@ -48,11 +46,6 @@ impl<T: Default> Tail<T> {
             line.clear();
         }
     }
-}
-
-/// Parses an event unless it is about a push. Nearly all are, and skipping them reads a long log 30 times faster.
-pub fn parse_unless_push(line: &str) -> Option<EventLine> {
-    if is_push_event(line.as_bytes()) { None } else { EventLine::parse(line) }
 }
 
 #[cfg(test)]

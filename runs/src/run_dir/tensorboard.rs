@@ -8,11 +8,11 @@ use std::io::{self, Write};
 use std::path::Path;
 
 use windlass_common::plan::Plan;
-use windlass_common::records::Evaluation;
 
 use crate::run_dir::{TENSORBOARD_FILE, is_script_plan};
 
 /// A file to which events are added.
+#[derive(Debug)]
 pub struct EventFile(File);
 
 impl EventFile {
@@ -47,20 +47,14 @@ impl EventFile {
         })
     }
 
-    /// Adds an evaluation. Its step is the number of examples, which all modes have.
+    /// Marks a restart, for which TensorBoard discards the earlier scalars from this step on.
     ///
     /// # Errors
     /// If it cannot be written.
-    pub fn evaluation(&mut self, evaluation: &Evaluation) -> io::Result<()> {
-        let metrics = &evaluation.metrics;
-        let known = [("test/accuracy", metrics.accuracy), ("test/loss", metrics.loss)];
-        for (name, value) in known.into_iter().filter_map(|(name, value)| Some((name, value?))) {
-            self.scalar(evaluation.at_us, evaluation.examples, name, value)?;
-        }
-        let mut others = metrics.metrics.iter();
-        others.try_for_each(|(name, value)| {
-            self.scalar(evaluation.at_us, evaluation.examples, &format!("test/{name}"), *value)
-        })
+    pub fn discard_from(&mut self, at_us: u64, step: u64) -> io::Result<()> {
+        /// A `SessionLog` whose status is `START`.
+        const SESSION_START: [u8; 2] = [1 << 3, 1];
+        self.event(at_us, step, |event| bytes(event, 7, &SESSION_START))
     }
 
     /// Adds the hyperparameters, for the `hparams` plugin.

@@ -3,7 +3,7 @@
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use regex_lite::Regex;
@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 
 use super::tail::Tail;
 
-const FILE: &str = "printed.jsonl";
+pub(crate) const FILE: &str = "printed.jsonl";
 /// Longer lines are cut off at this many bytes.
 const LINE_BYTES_MAX: usize = 16 << 10;
 
@@ -28,15 +28,20 @@ pub struct PrintedLine {
     pub text: String,
 }
 
-/// Calls `visit` with each line of a run, without its escape sequences.
-pub fn read(run: &Path, mut visit: impl FnMut(PrintedLine)) {
-    Tail::read(run.join(FILE), |(), line| {
-        let Ok(mut line) = serde_json::from_str::<PrintedLine>(line) else { return };
+impl PrintedLine {
+    /// Parses a line of the file, and removes its escape sequences.
+    pub(crate) fn parse(line: &str) -> Option<Self> {
+        let mut line: Self = serde_json::from_str(line).ok()?;
         if line.text.contains('\x1b') {
             line.text = ESCAPES.replace_all(&line.text, "").into_owned();
         }
-        visit(line);
-    });
+        Some(line)
+    }
+}
+
+/// Calls `visit` with each line of a run.
+pub fn read(run: &Path, mut visit: impl FnMut(PrintedLine)) {
+    Tail::read(run.join(FILE), |(), line| PrintedLine::parse(line).into_iter().for_each(&mut visit));
 }
 
 /// The transcript of a run in progress.
@@ -45,25 +50,27 @@ pub struct Transcript {
     path: PathBuf,
     /// Notified after each line.
     pub printed: Arc<Notify>,
+    /// Why a line is missing, if one is.
+    pub failure: Arc<OnceLock<String>>,
 }
 
 impl Transcript {
     pub fn new(run: &Path) -> Self {
-        Self { path: run.join(FILE), printed: Arc::default() }
+        Self { path: run.join(FILE), printed: Arc::default(), failure: Arc::default() }
     }
 
     /// A writer for one output stream of one process.
     pub fn writer(&self) -> io::Result<TranscriptWriter> {
         let file = OpenOptions::new().create(true).append(true).open(&self.path)?;
         let origin = (Instant::now(), UNIX_EPOCH.elapsed().unwrap_or_default());
-        Ok(TranscriptWriter { file, origin, printed: Arc::clone(&self.printed), unfinished: Vec::new() })
+        Ok(TranscriptWriter { file, origin, transcript: self.clone(), unfinished: Vec::new() })
     }
 }
 
 /// Splits a stream into lines. A carriage return ends one too, because progress bars use no other.
 pub struct TranscriptWriter {
     file: File,
-    printed: Arc<Notify>,
+    transcript: Transcript,
     unfinished: Vec<u8>,
     /// Like a server's clock, this one is set when its process starts. The launcher's may be days older.
     origin: (Instant, Duration),
@@ -86,9 +93,12 @@ impl TranscriptWriter {
         if !text.is_empty() {
             let at_us = (self.origin.1 + self.origin.0.elapsed()).as_micros() as u64;
             let line = serde_json::to_string(&PrintedLine { at_us, text });
-            // A full disk must not stop the run.
-            let _ = self.file.write_all((line.expect("it has a number and a string") + "\n").as_bytes());
-            self.printed.notify_one();
+            if let Err(error) =
+                self.file.write_all((line.expect("it has a number and a string") + "\n").as_bytes())
+            {
+                self.transcript.failure.get_or_init(|| format!("{FILE} cannot be written: {error}"));
+            }
+            self.transcript.printed.notify_one();
         }
     }
 }

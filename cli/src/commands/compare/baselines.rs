@@ -12,7 +12,8 @@ use windlass_report::{Baseline, Outcome as RunStatus};
 use windlass_runs::evaluation::dataset;
 use windlass_runs::evaluation::family::Family;
 use windlass_runs::evaluation::scorer::{Scorer, all_cores, in_parallel};
-use windlass_runs::reporting::{Row, Run, RunRecord};
+use windlass_runs::record::RunRecord;
+use windlass_runs::reporting::{Row, Run};
 use windlass_runs::run_dir;
 use windlass_worker::data::PartitionedDataset;
 use windlass_worker::emulation::Emulation;
@@ -45,7 +46,14 @@ pub(super) async fn train(
             let message = format!("the run on the pooled data did not complete (see {})", log.display());
             return Err(Failure::new(Exit::Run, message));
         }
-        Run::NotStarted { reason, .. } => return Err(Failure::new(Exit::Run, reason)),
+        Run::NotStarted { status, .. } => {
+            let reason = if let RunStatus::Failed { reason } = status {
+                reason
+            } else {
+                "the run did not start".into()
+            };
+            return Err(Failure::new(Exit::Run, reason));
+        }
     };
     let key = record.plan.to_text();
     let cached = std::fs::read_to_string(setup.out.join(CACHE_FILE))

@@ -7,16 +7,35 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use ignore::{DirEntry, WalkBuilder};
-use windlass_process::{Outcome, remark};
+use windlass_common::exit::Exit;
+use windlass_process::{Failure, Outcome, remark};
 use windlass_report::format::join_list;
 use windlass_report::inheritance_warning;
-use windlass_runs::reporting::RunRecord;
+use windlass_runs::record::RunRecord;
 
+use super::experiment::{State, set_state};
 use super::setup::Setup;
 
 /// The most entries that are examined in each directory tree, which may hold a dataset, and the most files that are named.
 const ENTRIES_MAX: usize = 200_000;
 const NAMED_MAX: usize = 3;
+
+/// The files that earlier runs had left when a run began.
+pub(super) struct Leftovers {
+    at: SystemTime,
+    files: Vec<PathBuf>,
+}
+
+impl Leftovers {
+    /// The files that have been read, replaced or removed since. A file system may not record reads.
+    fn used(mut self) -> Vec<PathBuf> {
+        // The times of files come from a coarser clock.
+        let since = self.at - Duration::from_millis(20);
+        self.files
+            .retain(|file| !fs::metadata(file).and_then(|file| file.accessed()).is_ok_and(|at| at < since));
+        self.files
+    }
+}
 
 /// The initial weights of a comparison's runs.
 #[derive(Default)]
@@ -30,15 +49,27 @@ pub(super) struct Independence {
 impl Independence {
     /// Adds the files of earlier runs to the reason why a script has ended before its first step, which they may explain.
     pub(super) fn explain(&self, setup: &Setup, reason: &mut String) {
-        if let Some(files) = self.first.values().next().and_then(|(_, since)| changed_files(setup, *since)) {
+        if let Some(files) = names(&self.leftovers(setup).files) {
             *reason += &format!(
                 "; if the script continues from files of earlier runs ({files}), use `{{run}}` or `--collect`"
             );
         }
     }
 
-    /// Marks a run whose initial weights differ from the first of its seed, if files have changed since that began.
-    pub(super) fn check(&mut self, setup: &Setup, record: &RunRecord, is_cached: bool) -> Outcome<()> {
+    /// The files that have changed since the first run began.
+    pub(super) fn leftovers(&self, setup: &Setup) -> Leftovers {
+        let since = self.first.values().map(|&(_, since)| since).min();
+        Leftovers {
+            files: since.map(|since| changed_files(setup, since)).unwrap_or_default(),
+            at: SystemTime::now(),
+        }
+    }
+
+    /// Checks a run whose initial weights differ from the first of its seed. `leftovers` is `None` if it was reused.
+    ///
+    /// # Errors
+    /// If the run has used a file of an earlier one. If there were only files that it may have used, it is marked.
+    pub(super) fn check(&mut self, record: &RunRecord, leftovers: Option<Leftovers>) -> Outcome<()> {
         let weights = record.initial_weights();
         if let (Some(weights), Some(started_us)) = (weights, record.started_us()) {
             let started = UNIX_EPOCH + Duration::from_micros(started_us);
@@ -47,11 +78,20 @@ impl Independence {
         // A script that finds a complete checkpoint takes no step at all.
         let has_skipped =
             record.summary.as_ref().is_some_and(|summary| summary.steps == 0 && summary.completed);
-        if let Some((first, since)) = self.first.get(&record.plan.seed).filter(|_| !is_cached)
+        if let Some(((first, _), leftovers)) = self.first.get(&record.plan.seed).zip(leftovers)
             && weights.map_or(has_skipped, |weights| weights != first)
-            && let Some(files) = self.shared_files.clone().or_else(|| changed_files(setup, *since))
+            && let Some(files) = names(&leftovers.files)
         {
             record.save_inherited_files(&files)?;
+            if let Some(used) = names(&leftovers.used()) {
+                set_state(&record.directory, State::Discarded)?;
+                let message = format!(
+                    "a run has started from other weights than the first, and has used {used} of an earlier run"
+                );
+                return Err(Failure::new(Exit::Input, message).with_hint(
+                    "give each run its own directory with `{run}`, or remove those files and name them with `--collect`",
+                ).with_hint("if the script does not load weights from them, seed its model with `windlass.seed()`"));
+            }
         }
         if self.shared_files.is_none() {
             self.shared_files = record.inherited_files();
@@ -63,8 +103,8 @@ impl Independence {
     }
 }
 
-/// Names the largest files that have changed in the working directory, or in a path among the script's arguments.
-fn changed_files(setup: &Setup, since: SystemTime) -> Option<String> {
+/// The files that have changed in the working directory, or in a path among the script's arguments, largest first.
+fn changed_files(setup: &Setup, since: SystemTime) -> Vec<PathBuf> {
     let identity = |file: Metadata| (file.dev(), file.ino());
     // The output of this command may be redirected to a file.
     let own = [setup.out.as_path(), Path::new("/dev/stdout"), Path::new("/dev/stderr")];
@@ -88,8 +128,13 @@ fn changed_files(setup: &Setup, since: SystemTime) -> Option<String> {
             (file.modified().ok()? >= since).then(|| (file.len(), entry.into_path()))
         })
         .collect();
-    let name = |(_, path): &(u64, PathBuf)| path.strip_prefix(".").unwrap_or(path).display().to_string();
-    let mut names = Vec::from_iter(changed.iter().rev().take(NAMED_MAX).map(name));
-    names.extend((changed.len() > NAMED_MAX).then(|| format!("{} more", changed.len() - NAMED_MAX)));
+    changed.into_iter().rev().map(|(_, path)| path).collect()
+}
+
+/// Names the first of these files.
+fn names(files: &[PathBuf]) -> Option<String> {
+    let name = |path: &PathBuf| path.strip_prefix(".").unwrap_or(path).display().to_string();
+    let mut names = Vec::from_iter(files.iter().take(NAMED_MAX).map(name));
+    names.extend((files.len() > NAMED_MAX).then(|| format!("{} more", files.len() - NAMED_MAX)));
     (!names.is_empty()).then(|| join_list(&names))
 }

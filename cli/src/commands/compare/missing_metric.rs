@@ -6,7 +6,7 @@ use regex_lite::{Captures, Regex};
 use windlass_common::metric::{ACCURACY, LOSS};
 use windlass_process::{Failure, Outcome, shell};
 use windlass_report::format::{compact_number, join_list};
-use windlass_runs::reporting::RunRecord;
+use windlass_runs::record::RunRecord;
 use windlass_runs::run_dir::transcript;
 
 use super::setup::Setup;
@@ -72,7 +72,7 @@ struct Suggester {
 
 impl Suggester {
     fn new() -> Self {
-        let candidate = r"(?i)(?<split>\b(?:val|eval|test|dev)\D{0,20}?)?(?<name>loss|acc[a-z]*)(?<gap>[^\w.]{1,8})[0-9][0-9.]*(?:[^0-9./]|$)";
+        let candidate = r"(?i)(?<split>\b(?:val|eval|test|dev)\D{0,20}?)?(?<name>loss|acc[a-z]*)(?<gap>[^\w.]{1,8}?)-?[0-9][0-9.]*(?:[^0-9./]|$)";
         Self { candidate: Regex::new(candidate).expect("it is valid"), best: None }
     }
 
@@ -90,12 +90,12 @@ impl Suggester {
 fn pattern_of(found: &Captures) -> String {
     let label =
         [found.name("split").map_or("", |it| it.as_str()), &found["name"], found["gap"].trim_end()].concat();
-    format!("{} *([0-9.]+)", regex_lite::escape(&label))
+    format!(r"{} *([-+.\w]+)", regex_lite::escape(&label))
 }
 
 #[cfg(test)]
 mod tests {
-    use windlass_runs::MetricPattern;
+    use windlass_runs::record::MetricPattern;
 
     use super::*;
 
@@ -109,10 +109,10 @@ mod tests {
             let mut suggester = Suggester::new();
             ["loss 3.0", line, "iter 7: loss 2.0"].into_iter().for_each(|line| suggester.read(line));
             let (_, found, pattern) = suggester.best.unwrap();
-            assert_eq!(
-                (found, pattern.parse::<MetricPattern>().unwrap().find(line, "m")["m"]),
-                (metric, 0.25)
-            );
+            let value =
+                |text| pattern.parse::<MetricPattern>().unwrap().find(&line.replace("0.25", text), "m")["m"];
+            assert_eq!((found, value("0.25"), value("-2e-05")), (metric, 0.25, -2e-5));
+            assert!(value("nan").is_nan());
         }
     }
 }

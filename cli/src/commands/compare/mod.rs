@@ -1,7 +1,9 @@
 //! Implements `windlass compare`: it runs the modes under equal conditions, and reports their run directories.
 
 mod baselines;
+mod conditions;
 mod countdown;
+pub(super) mod experiment;
 mod independence;
 mod missing_metric;
 mod rows;
@@ -12,6 +14,7 @@ mod setup;
 mod tests;
 mod tuning;
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use windlass_common::exit::Exit;
@@ -22,6 +25,7 @@ use windlass_runs::reporting::{self, ReportInput, Row};
 use crate::args::{CompareFlags, Given};
 use crate::launcher::signals::Interrupts;
 use countdown::Countdown;
+use experiment::{State, set_state};
 use runner::Runner;
 use setup::Setup;
 use tuning::Tuner;
@@ -31,10 +35,12 @@ pub(super) async fn run(flags: CompareFlags, given: Given, cluster: Option<Arc<C
     let interrupts = &mut Interrupts::listen()?;
     let mut setup = interrupts.run_blocking(move || Setup::new(flags, &given)).await?;
     cluster.iter().try_for_each(|cluster| setup.place_on(cluster))?;
+    let _lock = setup.lock()?;
     setup.collection().check()?;
-    let study = run_all(&setup, interrupts).await?;
-    let comparison = interrupts.run_blocking(move || reporting::assemble(study)).await?;
+    let (input, directories) = run_all(&setup, interrupts).await?;
+    let comparison = interrupts.run_blocking(move || reporting::assemble(input)).await?;
     crate::ui::report::write(&comparison, &setup.out)?;
+    directories.iter().try_for_each(|directory| set_state(directory, State::Reported))?;
     if let Some(cluster) = cluster {
         cluster.produces(&setup.out);
         interrupts.race(cluster.end_run()).await?;
@@ -48,7 +54,8 @@ pub(super) async fn run(flags: CompareFlags, given: Given, cluster: Option<Arc<C
     }
 }
 
-async fn run_all(setup: &Setup, interrupts: &mut Interrupts) -> Outcome<ReportInput> {
+/// Returns what the report needs, and the directories of all runs of a script.
+async fn run_all(setup: &Setup, interrupts: &mut Interrupts) -> Outcome<(ReportInput, Vec<PathBuf>)> {
     let trial_length = setup.trial_epochs(&setup.groups[0]) / setup.groups[0].epochs();
     let countdown = Countdown::new(rows::count(setup)?, tuning::expected_trials(setup), trial_length);
     let (mut runner, mut tuner) = (Runner::new(setup, countdown, interrupts), Tuner::default());
@@ -60,7 +67,10 @@ async fn run_all(setup: &Setup, interrupts: &mut Interrupts) -> Outcome<ReportIn
     {
         return Err(failure);
     }
-    let mut study = ReportInput {
+    // The best trials have been moved.
+    let reported = rows.iter().flat_map(Row::records).map(|record| record.directory.clone());
+    let directories = runner.directories.into_iter().chain(reported).filter(|_| setup.is_script()).collect();
+    let mut input = ReportInput {
         version: crate::args::VERSION,
         rows,
         target: setup.flags.target,
@@ -72,12 +82,12 @@ async fn run_all(setup: &Setup, interrupts: &mut Interrupts) -> Outcome<ReportIn
     };
     if let Some(pooled) = pooled {
         match baselines::train(setup, pooled, interrupts).await {
-            Ok(baselines) => study.baselines = baselines,
+            Ok(baselines) => input.baselines = baselines,
             Err(failure) if failure.exit == Exit::Interrupted => return Err(failure),
-            Err(failure) => study
+            Err(failure) => input
                 .warnings
                 .push(format!("The baselines failed: {}. [failed-baselines]", failure.message())),
         }
     }
-    Ok(study)
+    Ok((input, directories))
 }

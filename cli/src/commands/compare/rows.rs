@@ -5,13 +5,14 @@ use std::collections::BTreeMap;
 use windlass_common::plan::Mode;
 use windlass_process::Outcome;
 use windlass_runs::ModeName;
-use windlass_runs::reporting::{Row, Run, RunRecord};
+use windlass_runs::record::RunRecord;
+use windlass_runs::reporting::{Row, Run};
 
 use super::countdown::Kind;
+use super::experiment::Experiment;
 use super::runner::Runner;
 use super::setup::{Candidate, Setup};
 use super::tuning::Tuned;
-use crate::launcher::experiment::Experiment;
 
 /// A row of the report, with what it takes to run it.
 pub(super) struct PlannedRow<'a> {

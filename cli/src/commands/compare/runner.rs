@@ -1,18 +1,20 @@
 //! Runs the experiments of a comparison, and checks and announces each result.
 
+use std::path::PathBuf;
 use std::time::Instant;
 
 use windlass_common::exit::Exit;
 use windlass_common::metric::Metric;
 use windlass_process::{Failure, Outcome, remark};
 use windlass_report::{Outcome as RunStatus, RunResult, describe_metric};
-use windlass_runs::reporting::{MetricChoice, Run, RunRecord};
+use windlass_runs::record::RunRecord;
+use windlass_runs::reporting::Run;
 
 use super::countdown::{Countdown, Kind};
+use super::experiment::{Experiment, ExperimentResult, Sources};
 use super::independence::Independence;
 use super::missing_metric;
 use super::setup::Setup;
-use crate::launcher::experiment::{Experiment, ExperimentResult};
 use crate::launcher::signals::Interrupts;
 use crate::ui::format::time;
 
@@ -25,6 +27,9 @@ pub(super) struct Runner<'a> {
     pub(super) first_failure: Option<Failure>,
     pub(super) independence: Independence,
     has_seen_metric: bool,
+    sources: Sources,
+    /// The directory of every run so far.
+    pub(super) directories: Vec<PathBuf>,
 }
 
 impl<'a> Runner<'a> {
@@ -37,35 +42,52 @@ impl<'a> Runner<'a> {
             first_failure: None,
             independence: Independence::default(),
             has_seen_metric: false,
+            sources: Sources::default(),
+            directories: Vec::new(),
         }
     }
 
     /// Runs an experiment, or reuses its result. A run that fails is a result too.
     ///
     /// # Errors
-    /// On an interruption, if the flags keep the first run from starting, or if the script reports no metric.
+    /// On an interruption, if the flags keep the first run from starting, if the script reports no metric, or if
+    /// the run cannot be compared with the others.
     pub(super) async fn run(&mut self, experiment: &Experiment, kind: Kind, label: &str) -> Outcome<Run> {
-        let began = Instant::now();
-        let ended = match experiment.run(self.interrupts).await {
+        let (began, leftovers) = (Instant::now(), self.independence.leftovers(self.setup));
+        let mut ended = match experiment.run(self.interrupts).await {
             Ok(ended) => ended,
             // If the very first run cannot start, the cause is usually common to all: a flag, or the data. A
             // script, though, may support only some of the modes.
             Err(failure)
-                if failure.exit == Exit::Interrupted
+                if matches!(failure.exit, Exit::Interrupted | Exit::System)
                     || self.countdown.is_at_first_run() && failure.exit != Exit::Run =>
             {
                 return Err(failure);
             }
             Err(failure) => {
-                let (seed, mut reason) = (experiment.config.settings.optimization.seed, failure.message());
-                if failure.exit == Exit::Run {
-                    self.independence.explain(self.setup, &mut reason);
+                let (seed, mut status) =
+                    (experiment.config.settings.optimization.seed, experiment.status_after(&failure));
+                if let (Exit::Run, RunStatus::Failed { reason }) = (failure.exit, &mut status) {
+                    self.independence.explain(self.setup, reason);
                 }
-                remark(&self.countdown.count(kind, None, &format!("{label}: failed: {reason}")));
+                let outcome = describe(
+                    &RunResult { outcome: status.clone(), ..RunResult::default() },
+                    &self.setup.metric,
+                    None,
+                );
+                remark(&self.countdown.count(kind, None, &format!("{label}: {outcome}")));
                 self.first_failure.get_or_insert(failure);
-                return Ok(Run::NotStarted { seed, reason });
+                return Ok(Run::NotStarted { seed, status });
             }
         };
+        if let Some(file) = self.sources.add(std::mem::take(&mut ended.sources)) {
+            return Err(Failure::new(
+                Exit::Input,
+                format!("{file} was edited during the comparison, so its runs differ in their code"),
+            )
+            .with_hint("run the same command again, which reuses the runs that had the current code"));
+        }
+        self.directories.push(ended.directory.clone());
         let took = (!ended.is_cached && ended.status == RunStatus::Completed).then(|| began.elapsed());
         let cached = if ended.is_cached { " (cached)" } else { "" };
         let record = self.read(&ended)?;
@@ -74,17 +96,11 @@ impl<'a> Runner<'a> {
         let target = self.setup.flags.target.filter(|_| is_whole && metric == self.setup.metric);
         let outcome = describe(&record.result(target, None), &metric, target);
         remark(&self.countdown.count(kind, took, &format!("{label}: {outcome}{cached}")));
-        self.independence.check(self.setup, &record, ended.is_cached)?;
+        self.independence.check(&record, (!ended.is_cached).then_some(leftovers))?;
         Ok(Run::Recorded(Box::new(record)))
     }
 
     fn read(&mut self, ended: &ExperimentResult) -> Outcome<RunRecord> {
-        if self.setup.is_script() {
-            let flags = &self.setup.flags;
-            let pattern = flags.metric_pattern.as_ref().map(|pattern| pattern.as_str().to_owned());
-            MetricChoice { metric: flags.training.optimization.metric.clone(), pattern }
-                .save(&ended.directory)?;
-        }
         let mut record = RunRecord::read(&ended.directory)?;
         if ended.status != RunStatus::Completed {
             record.status = ended.status.clone();

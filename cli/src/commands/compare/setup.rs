@@ -1,20 +1,26 @@
 //! Turns the flags of `windlass compare` into experiments.
 
+use std::fs::{File, TryLockError};
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use windlass_common::exit::Exit;
 use windlass_common::metric::Metric;
 use windlass_hosts::Cluster;
-use windlass_process::{Failure, Outcome};
+use windlass_process::{Failure, OrExit, Outcome};
 use windlass_report::Sweep;
+use windlass_runs::record::MetricChoice;
 use windlass_runs::reporting::SINGLE_WORKER;
 use windlass_runs::run_dir::script_files::Collection;
-use windlass_runs::run_dir::{RUNS, script_name};
+use windlass_runs::run_dir::{self, BASELINES, RUNS, script_name};
 
-use crate::args::{CompareFlags, Given, ModeSpec};
-use crate::config::{Conditions, built_in_name};
+use super::conditions::Conditions;
+use super::experiment::{Experiment, ScriptOptions};
+use crate::args::{CompareFlags, Flag, Given, ModeSpec};
+use crate::config::built_in_name;
 use crate::launcher::check_target_range;
-use crate::launcher::experiment::Experiment;
+
+const LOCK_FILE: &str = ".lock";
 
 /// The checked settings of a comparison.
 pub(super) struct Setup {
@@ -55,7 +61,7 @@ pub(super) struct Candidate {
     pub(super) is_tuned: bool,
     pub(super) is_baseline: bool,
     /// The flag of `--vary`, and its value.
-    varied: Option<(String, String)>,
+    varied: Option<(Flag, String)>,
 }
 
 impl Candidate {
@@ -71,7 +77,7 @@ impl Candidate {
     fn directory(&self, lr: Option<f64>, seed: u64) -> PathBuf {
         let (parent, name) = match self.conditions.workload.script() {
             Some(_) if self.is_baseline => (RUNS, "alone"),
-            None if self.is_baseline => ("baselines", "pooled"),
+            None if self.is_baseline => (BASELINES, "pooled"),
             _ => (RUNS, self.name.as_str()),
         };
         let lr =
@@ -80,7 +86,7 @@ impl Candidate {
         let varied = self
             .varied
             .as_ref()
-            .filter(|(flag, _)| flag == "rounds" || self.conditions.inherits(self.mode, flag));
+            .filter(|&&(flag, _)| flag == Flag::Rounds || self.conditions.inherits(self.mode, flag));
         let varied = varied.map(|(flag, value)| format!("-{flag}-{value}")).unwrap_or_default();
         PathBuf::from(parent).join(file_name(&format!("{name}{lr}-{seed}{varied}")))
     }
@@ -90,20 +96,19 @@ impl Setup {
     /// Checks the flags and the data for every run, so that no mistake shows only after the first ones. This loads
     /// the data of a built-in model.
     pub(super) fn new(flags: CompareFlags, given: &Given) -> Outcome<Self> {
-        if flags.vary.as_ref().is_some_and(|vary| vary.flag == "metric") {
+        if flags.vary.as_ref().is_some_and(|vary| vary.flag == Flag::Metric) {
             return Err(Failure::usage("`--vary` cannot sweep `--metric`")
                 .with_hint("rank finished runs by another metric with `windlass report --metric`"));
         }
-        let varied: Vec<Option<(&str, &str)>> = match &flags.vary {
-            Some(vary) => {
-                vary.values.iter().map(|value| Some((vary.flag.as_str(), value.as_str()))).collect()
-            }
+        let varied = match &flags.vary {
+            Some(vary) => Vec::from_iter(
+                vary.values.iter().map(|(text, value)| Some((text.clone(), (vary.flag, value)))),
+            ),
             None => vec![None],
         };
         let mut groups = Vec::new();
-        for varied in varied {
+        for (sweep_value, varied) in varied.into_iter().map(Option::unzip) {
             let conditions = Conditions::new(&flags, given, varied)?;
-            let sweep_value = varied.map(|(_, value)| value.to_owned());
             groups.push(Group { sweep_value, conditions, examples: 0, clients: 0 });
         }
         check_tuning(&flags, given, &groups)?;
@@ -157,7 +162,10 @@ impl Setup {
     }
 
     pub(super) fn sweep(&self) -> Option<Sweep> {
-        self.flags.vary.as_ref().map(|vary| Sweep { flag: vary.flag.clone(), values: vary.values.clone() })
+        self.flags.vary.as_ref().map(|vary| Sweep {
+            flag: vary.flag.to_string(),
+            values: vary.values.iter().map(|(text, _)| text.clone()).collect(),
+        })
     }
 
     pub(super) fn is_script(&self) -> bool {
@@ -173,6 +181,22 @@ impl Setup {
     /// The length of a trial, in the unit of [`Group::epochs`].
     pub(super) fn trial_epochs(&self, group: &Group) -> f64 {
         self.flags.grid_epochs.unwrap_or((group.epochs() / 4.0).max(group.epochs().min(1.0)))
+    }
+
+    /// Keeps other comparisons out of the output directory, until the file is dropped.
+    pub(super) fn lock(&self) -> Outcome<File> {
+        run_dir::create(&self.out)?;
+        let path = self.out.join(LOCK_FILE);
+        let file =
+            File::create(&path).or_fail(Exit::System, format!("could not write {}", path.display()))?;
+        match file.try_lock() {
+            Err(TryLockError::WouldBlock) => {
+                Err(Failure::usage(format!("another comparison is running in {}", self.out.display()))
+                    .with_hint("wait for it, or choose another directory with `--out`"))
+            }
+            // Some network file systems have no locks.
+            Ok(()) | Err(TryLockError::Error(_)) => Ok(file),
+        }
     }
 
     pub(super) fn collection(&self) -> Collection {
@@ -196,6 +220,13 @@ impl Setup {
         Ok(Experiment {
             directory: self.out.join(candidate.directory(lr, seed)),
             adopted_as: None,
+            script: ScriptOptions {
+                metric: self.is_script().then(|| MetricChoice {
+                    metric: self.flags.training.optimization.metric.clone(),
+                    pattern: self.flags.metric_pattern.as_ref().map(|pattern| pattern.as_str().to_owned()),
+                }),
+                reuses_reported: self.flags.reuse,
+            },
             config,
             stop_at: None,
             time_limit: self.flags.time_limit,
@@ -215,7 +246,7 @@ fn candidates(flags: &CompareFlags, groups: &[Group]) -> Vec<Candidate> {
             mode,
             is_tuned: conditions.is_tuned(mode),
             is_baseline: false,
-            varied: flags.vary.as_ref().map(|vary| vary.flag.clone()).zip(sweep_value.clone()),
+            varied: flags.vary.as_ref().map(|vary| vary.flag).zip(sweep_value.clone()),
         }));
     }
     let Group { conditions, clients, .. } = &groups[0];
@@ -264,7 +295,7 @@ fn check_tuning(flags: &CompareFlags, given: &Given, groups: &[Group]) -> Outcom
 
 fn check_script_flags(flags: &CompareFlags, given: &Given) -> Outcome<()> {
     if flags.training.command.is_empty()
-        && let Some(flag) = ["metric-pattern", "collect"].into_iter().find(|flag| given.has(flag))
+        && let Some(flag) = ["metric-pattern", "collect", "reuse"].into_iter().find(|flag| given.has(flag))
     {
         return Err(
             Failure::usage(format!("`--{flag}` requires a script")).with_hint("add its command after `--`")
@@ -273,7 +304,7 @@ fn check_script_flags(flags: &CompareFlags, given: &Given) -> Outcome<()> {
     if flags.metric_pattern.as_ref().is_some_and(|pattern| !pattern.has_names()) && !given.has("metric") {
         return Err(Failure::usage("`--metric-pattern` requires `--metric`, which says what the number is")
             .with_hint(
-                "add `--metric loss` or `--metric accuracy`, or name the group, as in '(?<loss>[0-9.]+)'",
+                r"add `--metric loss` or `--metric accuracy`, or name the group, as in '(?<loss>\S+)'",
             ));
     }
     Ok(())

@@ -12,11 +12,11 @@ use windlass_process::Outcome;
 use windlass_runs::reporting::settings;
 use windlass_runs::work::planned_examples;
 
+use super::experiment::Experiment;
 use super::setup::Setup;
 use super::{rows, tuning};
 use crate::args::{self, Command};
 use crate::config::RunConfig;
-use crate::launcher::experiment::Experiment;
 
 const EXAMPLES: u64 = 1200;
 const ALL_MODES: &str = "--modes sync,async,ssp,softsync,batchsync,fedavg,fedbuff,fedasync";

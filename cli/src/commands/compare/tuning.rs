@@ -7,13 +7,15 @@ use windlass_common::metric::{ACCURACY, LOSS, Metric};
 use windlass_process::Outcome;
 use windlass_report::{LearningRateChoice, LearningRateSearch, Outcome as RunStatus, find_crossing};
 use windlass_runs::ModeName;
-use windlass_runs::reporting::{Run, RunRecord, VALIDATION_PREFIX};
+use windlass_runs::record::{RunRecord, VALIDATION_PREFIX};
+use windlass_runs::reporting::Run;
+use windlass_runs::run_dir::TRIALS;
 
 use super::countdown::Kind;
+use super::experiment::Experiment;
 use super::runner::Runner;
 use super::search::{self, DECADE, HALF, Score, Search, Start, THIRD, Trial, shifted};
 use super::setup::{Candidate, Setup};
-use crate::launcher::experiment::Experiment;
 
 /// By default, one in this many training examples is held out, up to a limit.
 const VALIDATION_PARTS: u64 = 5;
@@ -244,7 +246,7 @@ pub(super) fn grid(setup: &Setup, candidate: &Candidate) -> Outcome<Vec<f64>> {
 /// A run with the first seed. That of a built-in model is shorter, and is evaluated on a validation set.
 pub(super) fn trial(setup: &Setup, candidate: &Candidate, lr: f64) -> Outcome<Experiment> {
     let mut run = setup.experiment(candidate, Some(lr), setup.seeds()[0])?;
-    let directory = setup.out.join("rates").join(run.directory.file_name().unwrap_or_default());
+    let directory = setup.out.join(TRIALS).join(run.directory.file_name().unwrap_or_default());
     if setup.is_script() {
         // Only the script could shorten its run, or hold out examples.
         return Ok(Experiment { directory, adopted_as: Some(run.directory), ..run });

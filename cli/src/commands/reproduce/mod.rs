@@ -6,12 +6,12 @@ use serde_json::json;
 use windlass_common::exit::Exit;
 use windlass_process::{Failure, OrExit, Outcome};
 use windlass_report::{Cost, Outcome as RunStatus, confidence_interval};
-use windlass_runs::reporting::RunRecord;
+use windlass_runs::record::RunRecord;
 use windlass_runs::{ModeName, run_dir};
 
-use crate::args::{Given, OrInf, Paper, ReproduceFlags, default_training_flags};
+use super::compare::experiment::Experiment;
+use crate::args::{FlagSet, Given, OrInf, Paper, ReproduceFlags};
 use crate::config::{RunConfig, Workload};
-use crate::launcher::experiment::Experiment;
 use crate::launcher::signals::Interrupts;
 use crate::ui::format::{bytes, percent, pluralize, table, time, with_commas};
 use tables::Row;
@@ -82,7 +82,7 @@ async fn attempt(flags: &ReproduceFlags, row: &Row, lr: f64, interrupts: &mut In
 }
 
 fn experiment(flags: &ReproduceFlags, row: &Row, lr: f64, seed: u64) -> Outcome<Experiment> {
-    let mut settings = default_training_flags();
+    let mut settings = FlagSet::default().values;
     (settings.data.model, settings.data.path) = (Some(row.model.into()), flags.data.clone());
     (settings.mode.name, settings.cluster.workers) = (ModeName::Fedavg, flags.workers);
     (settings.optimization.seed, settings.optimization.batch_size) = (seed, Some(OrInf(row.batch_size)));
@@ -99,6 +99,7 @@ fn experiment(flags: &ReproduceFlags, row: &Row, lr: f64, seed: u64) -> Outcome<
         stop_at: Some(row.target),
         time_limit: Some(TIME_LIMIT),
         adopted_as: None,
+        script: Default::default(),
         collection: Default::default(),
     })
 }

@@ -7,13 +7,15 @@ mod table;
 mod terminal;
 
 use std::io::IsTerminal;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use windlass_common::exit::Exit;
 use windlass_common::plan::{Cadence, Plan};
 use windlass_common::wire::{Phase, Status, StopReason};
 use windlass_process::{Failure, OrExit, Outcome};
-use windlass_runs::run_dir::discovery::RunAddress;
+use windlass_runs::record::RunRecord;
+use windlass_runs::run_dir::discovery::{RunAddress, current_run};
 use windlass_worker::client::ClientError;
 use windlass_worker::observer::{Observer, StatusEvent, StatusStream};
 
@@ -53,8 +55,16 @@ pub(crate) async fn run(flags: TopFlags) -> Outcome<()> {
         false if std::io::stdout().is_terminal() && !flags.once => Output::Screen(FullScreen::enter()),
         false => Output::Text,
     };
-    let top = Top { plan, output, pace: Pace::default(), started_at: Instant::now(), printed_at: None };
+    let record = record_of(&flags, &plan);
+    let top =
+        Top { plan, record, output, pace: Pace::default(), started_at: Instant::now(), printed_at: None };
     top.follow(statuses, &flags, &mut interrupts).await
+}
+
+/// The record of a run that is named by its directory.
+fn record_of(flags: &TopFlags, plan: &Plan) -> Option<RunRecord> {
+    let directory = Some(Path::new(&flags.run.address)).filter(|path| path.is_dir())?;
+    Some(RunRecord::new(&current_run(directory), plan.clone()))
 }
 
 /// Reconnects after the connection was lost, for as long as the run may wait for its servers.
@@ -83,6 +93,7 @@ fn can_recover(plan: &Plan, last: Option<&Status>) -> bool {
 /// The state of the command.
 struct Top {
     plan: Plan,
+    record: Option<RunRecord>,
     output: Output,
     pace: Pace,
     started_at: Instant,
@@ -111,6 +122,7 @@ impl Top {
                     statuses = reconnect(flags, &self.plan, cause).await?;
                     // A study's server may have returned with another run.
                     self.plan = statuses.plan().clone();
+                    self.record = record_of(flags, &self.plan);
                 }
                 Outcome::Ok(statuses.next().await)
             };
@@ -135,6 +147,7 @@ impl Top {
                     if status.phase == Phase::Training {
                         self.pace.add(self.started_at.elapsed().as_secs_f64(), &status);
                     }
+                    self.record.take_if(|record| record.refresh().is_err());
                     if flags.once {
                         return self.print(&status);
                     }
@@ -149,7 +162,7 @@ impl Top {
     fn show(&mut self, status: &Status) -> Outcome<()> {
         if let Output::Screen(screen) = &self.output {
             let size = terminal::size().unwrap_or(Size { width: 80, height: 24 });
-            screen.draw(&render(status, &self.plan, &self.pace, size));
+            screen.draw(&render(status, (&self.plan, self.record.as_ref()), &self.pace, size));
         } else if self.printed_at.is_none_or(|at| at.elapsed() >= PRINT_INTERVAL) {
             self.print(status)?;
         }
@@ -163,7 +176,8 @@ impl Top {
             return windlass_process::print(&format!("{}\n", json::line(status, &self.plan)?));
         }
         let width = terminal::size().map_or(DEFAULT_WIDTH, |size| size.width);
-        let lines = render(status, &self.plan, &self.pace, Size { width, height: 10_000 });
+        let lines =
+            render(status, (&self.plan, self.record.as_ref()), &self.pace, Size { width, height: 10_000 });
         windlass_process::print(&format!("{separator}{}", terminal::to_text(&lines, terminal::use_color())))
     }
 

@@ -6,12 +6,14 @@ use windlass_common::ids::{Lineage, ShardId, WorkerId};
 use windlass_common::plan::{CUSTOM_MODEL, Goal, Plan};
 use windlass_common::wire::{BlockedPull, Phase, ShardStatus, Status, WaitReason, WorkerState, WorkerStatus};
 use windlass_report::layout::{Column, wrap};
+use windlass_runs::record::RunRecord;
 
 use super::sites::site_table;
 use super::table::{Line, Severity, table};
 use crate::ui::format::{bytes, ellipsize, percent, pluralize, table_name, time, with_commas};
 use crate::ui::pace::Pace;
 use crate::ui::progress::{latest_checkpoint, latest_validation};
+use crate::ui::summary::format_metrics;
 use crate::ui::waits::{blockers, elapsed};
 
 /// A shard that has been silent for this many microseconds is listed first.
@@ -30,9 +32,14 @@ pub(super) struct Size {
 
 /// Renders the header, the workers, the blocked requests, the shards, the embedding tables, and a footer with problems
 /// and advice. Rows that do not fit in `size` are summarized, and the footer is always shown.
-pub(super) fn render(status: &Status, plan: &Plan, pace: &Pace, size: Size) -> Vec<Line> {
+pub(super) fn render(
+    status: &Status,
+    (plan, record): (&Plan, Option<&RunRecord>),
+    pace: &Pace,
+    size: Size,
+) -> Vec<Line> {
     let Size { width, height } = size;
-    let mut lines = header(status, plan, pace, width);
+    let mut lines = header(status, plan, record, pace, width);
     let footer = footer(status, width, (height / 2).max(4));
     let mut sections = match plan.study {
         Some(_) => vec![Section::sites(status, plan, width)],
@@ -70,7 +77,7 @@ fn row_budgets(rows: usize, wanted: &[usize]) -> Vec<usize> {
     budgets
 }
 
-fn header(status: &Status, plan: &Plan, pace: &Pace, width: usize) -> Vec<Line> {
+fn header(status: &Status, plan: &Plan, record: Option<&RunRecord>, pace: &Pace, width: usize) -> Vec<Line> {
     let cluster = plan.cluster;
     let model = if plan.model.name == CUSTOM_MODEL { "custom model" } else { &plan.model.name };
     let (processes, phase) = match plan.study {
@@ -115,9 +122,12 @@ fn header(status: &Status, plan: &Plan, pace: &Pace, width: usize) -> Vec<Line> 
     if !plan.is_open() && plan.study.is_none() {
         progress.push(percent(fraction.min(1.0)));
     }
+    progress.extend(record.map(|record| format!("trained for {}", time(record.seconds()))));
     if status.phase == Phase::Training {
         progress.extend(pace.left_s(status).map(|left| format!("{} left", time(left))));
     }
+    let last = record.filter(|_| plan.study.is_none()).and_then(|record| record.shown_evaluations().last());
+    progress.extend(last.map(|last| format!("last evaluation: {}", format_metrics(&last.metrics))));
     // A script that reports no training loss sends NaN.
     let loss = status.loss.filter(|loss| !loss.is_nan());
     let mut stats: Vec<String> = loss.map(|loss| format!("loss {loss:.4}")).into_iter().collect();

@@ -9,8 +9,7 @@ use windlass_common::wire::{
 use super::final_status;
 use super::screen::{Size, render};
 use super::table::{Line, Severity};
-use crate::testing::plan_of_model;
-use crate::testing::status as progress;
+use crate::testing::{plan_of_model, status as progress};
 use crate::ui::pace::Pace;
 
 pub(super) fn plan(workers: u32) -> Plan {
@@ -56,7 +55,7 @@ pub(super) fn blocked(worker: u32, missing: &[u32], since_us: u64) -> BlockedPul
 }
 
 fn rendered(status: &Status, workers: u32, width: usize, height: usize) -> Vec<Line> {
-    let lines = render(status, &plan(workers), &Pace::default(), Size { width, height });
+    let lines = render(status, (&plan(workers), None), &Pace::default(), Size { width, height });
     assert!(lines.len() <= height, "{} lines: {lines:#?}", lines.len());
     for line in &lines {
         assert!(line.text.chars().count() <= width, "{line:?} is wider than {width}");
@@ -103,7 +102,7 @@ fn a_script_shows_no_placeholders_from_its_plan() {
     (plan.model.name, plan.training.passes, plan.data.train_examples) =
         (CUSTOM_MODEL.into(), f64::INFINITY, 1);
     let status = Status { loss: Some(f32::NAN), ..status(1) };
-    let lines = render(&status, &plan, &Pace::default(), Size { width: 100, height: 30 });
+    let lines = render(&status, (&plan, None), &Pace::default(), Size { width: 100, height: 30 });
     assert!(lines[0].text.starts_with("run: custom model, sync"), "{lines:?}");
     assert_eq!(text(&lines[1..3]), "step 2   250 examples\n750 B up   250 B down\n");
 }
@@ -112,7 +111,7 @@ fn a_script_shows_no_placeholders_from_its_plan() {
 fn a_worker_shows_its_round_trip_time_and_packet_loss() {
     let mut status = status(1);
     (status.workers[0].round_trip_us, status.workers[0].packet_loss) = (Some(80_400), Some(0.0125));
-    let screen = text(&render(&status, &plan(1), &Pace::default(), Size { width: 100, height: 30 }));
+    let screen = text(&render(&status, (&plan(1), None), &Pace::default(), Size { width: 100, height: 30 }));
     assert!(screen.contains("RTT   LOST") && screen.contains("80.4 ms  1.25%"), "{screen}");
 }
 
@@ -135,7 +134,7 @@ fn fedavg_shows_rounds_and_remaining_time() {
     let mut pace = Pace::default();
     pace.add(0.0, &Status { rounds: 2, ..status.clone() });
     pace.add(5.0, &status);
-    let lines = text(&render(&status, &plan, &pace, Size { width: 90, height: 30 }));
+    let lines = text(&render(&status, (&plan, None), &pace, Size { width: 90, height: 30 }));
     assert!(lines.contains("round 12 of 100   12.00%   44 s left"), "{lines}");
 }
 
@@ -274,7 +273,7 @@ fn the_outcome_replaces_the_last_status() {
 #[test]
 fn the_largest_embedding_tables_fit_on_the_screen() {
     let status = Status { tables: crate::testing::many_tables(), shards: vec![shard(0)], ..status(2) };
-    let lines = render(&status, &plan(2), &Pace::default(), Size { width: 80, height: 24 });
+    let lines = render(&status, (&plan(2), None), &Pace::default(), Size { width: 80, height: 24 });
     let text = String::from_iter(lines.iter().map(|line| line.text.as_str()));
     assert!(lines.len() <= 24 && !text.contains(char::is_control), "{lines:#?}");
     for part in ["SHARD", "EMBEDDING TABLE", "(unnamed)", "255", " kB", "smaller"] {

@@ -12,8 +12,7 @@ use windlass_common::wire::Validation;
 use windlass_process::{OrExit, Outcome, remark, remark_once, shell};
 use windlass_runs::evaluation::warnings::unreported_metric;
 use windlass_runs::run_dir::ranking::Ranking;
-use windlass_runs::run_dir::validations::SiteResults;
-use windlass_runs::run_dir::{self, BEST_FILE, MODEL_FILE};
+use windlass_runs::run_dir::{self, BEST_FILE, MODEL_FILE, SiteResults};
 
 const CANDIDATES_DIRECTORY: &str = "candidates";
 

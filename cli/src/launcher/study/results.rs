@@ -13,8 +13,8 @@ use windlass_common::records::{Evaluation, Event, EventLine, Summary};
 use windlass_common::wire::RunResult;
 use windlass_process::{OrExit, Outcome, remark};
 use windlass_ps::study::{ExportKind, StudyReport};
-use windlass_runs::run_dir::metrics::{EvaluationLog, MetricsWriter};
-use windlass_runs::run_dir::validations::{Validations, final_round};
+use windlass_runs::MetricsWriter;
+use windlass_runs::record::{RunRecord, Validations, final_round};
 use windlass_runs::run_dir::{BEST_FILE, MODEL_FILE, model_file, summary};
 use windlass_study::{DEFAULT_RUN, Offer};
 
@@ -38,8 +38,10 @@ pub(super) struct Results {
 impl Results {
     /// Continues the results in the directory.
     pub(super) fn open(directory: &Path, plan: &Plan, description: Option<Arc<Description>>) -> Self {
-        let (plan, writer) = (plan.clone(), MetricsWriter::new(directory, plan));
-        let (unranked, best) = (Validations::during(directory), BestModel::open(directory, &plan));
+        let (plan, mut writer) = (plan.clone(), MetricsWriter::new(directory, plan));
+        writer.follow();
+        let (unranked, best) =
+            (writer.record().history().validations.clone(), BestModel::open(directory, &plan));
         let mut results = Self {
             directory: directory.to_owned(),
             plan,
@@ -49,8 +51,8 @@ impl Results {
             unranked,
             best,
         };
-        for evaluation in EvaluationLog::new(directory).read(&results.plan) {
-            results.insert(evaluation.clone());
+        for evaluation in results.writer.record().evaluations.clone() {
+            results.insert(evaluation);
         }
         if let Err(failure) = results.adopt_unranked_best() {
             tracing::warn!("{}", failure.message());
@@ -113,7 +115,7 @@ impl Results {
                 self.writer.add_evaluation(&evaluation);
                 self.insert(evaluation);
             }
-            Event::Closed(_) | Event::Ended { .. } => self.writer.add_logged(),
+            Event::Closed(_) | Event::Ended { .. } => _ = self.writer.follow(),
             _ => {}
         }
     }
@@ -181,7 +183,7 @@ impl Results {
 
 /// The offer of a result whose models are in this directory.
 pub(super) fn offer_of(directory: &Path, result: RunResult) -> Offer {
-    let validations = Validations::all(directory);
+    let validations = RunRecord::read(directory).map(|record| record.all_validations()).unwrap_or_default();
     let sites = validations.names.keys().copied();
     let validated_by = sites
         .filter(|&site| result.models().all(|(_, round)| validations.of(site, round).is_some()))

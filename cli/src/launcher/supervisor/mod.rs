@@ -17,9 +17,8 @@ use windlass_common::plan::{KEEP_ALL, Membership, Plan};
 use windlass_common::records::{Evaluation, Metrics};
 use windlass_common::wire::{Phase, Status, StopReason, WorkerState};
 use windlass_process::{Failure, Outcome};
+use windlass_runs::MetricsWriter;
 use windlass_runs::evaluation::evaluator::{EvalBackend, EvalEvent};
-use windlass_runs::run_dir::metrics::MetricsWriter;
-use windlass_runs::run_dir::worker_validations::WorkerValidations;
 use windlass_runs::run_dir::{PLAN_FILE, read_plan};
 use windlass_transport::{Identity, Role};
 use windlass_worker::client::ClientError;
@@ -59,8 +58,6 @@ pub(super) struct Supervisor {
     metrics: MetricsWriter,
     progress: ProgressReporter,
     target: Target,
-    /// The workers' own results, if the target refers to those.
-    validations: Option<WorkerValidations>,
     final_checkpoint: FinalCheckpoint,
     /// The workers that have not been started yet.
     waiting_workers: VecDeque<Role>,
@@ -122,10 +119,6 @@ impl Supervisor {
             waiting_workers: processes.roles().into_iter().filter(is_worker).collect(),
             needed_again: BTreeSet::new(),
             has_trained: resumed.is_some(),
-            validations: options
-                .target
-                .filter(|_| backend.is_none())
-                .map(|_| WorkerValidations::new(processes.directory())),
             monitor: RunMonitor::new(plan.clone(), backend, options.evaluation, resumed.unwrap_or_default()),
             plan,
             processes,
@@ -264,8 +257,10 @@ impl Supervisor {
                 }
             },
             MonitorEvent::Status(Ok(StatusEvent::Status(status))) => {
+                let means = self.metrics.follow();
+                self.check_record(&status.unwritten)?;
                 self.on_status(*status)?;
-                for mean in self.validations.as_mut().map(WorkerValidations::follow).unwrap_or_default() {
+                for mean in if self.monitor.backend.is_none() { means } else { Vec::new() } {
                     self.check_target(&mean.to_metrics()).await;
                 }
             }
@@ -320,6 +315,17 @@ impl Supervisor {
         }
     }
 
+    /// Stops a run of a comparison whose event log has had this error, or whose transcript lacks a line. The report would
+    /// otherwise take an earlier result for the last one.
+    pub(super) fn check_record(&self, log_error: &str) -> Outcome<()> {
+        let transcript = self.processes.script.as_ref().and_then(|script| script.transcript.as_ref());
+        let error = transcript.and_then(|it| it.failure.get()).map_or(log_error, String::as_str);
+        if self.options.is_compared && !error.is_empty() {
+            return Err(Failure::new(Exit::System, format!("the record of the run is incomplete: {error}")));
+        }
+        Ok(())
+    }
+
     fn on_status(&mut self, status: Status) -> Outcome<()> {
         if !self.waiting_workers.is_empty() {
             let started =
@@ -330,7 +336,6 @@ impl Supervisor {
         let is_training = status.phase == Phase::Training;
         self.is_over |= status.phase == Phase::Done;
         self.has_trained |= is_training;
-        self.metrics.add_status(&status);
         if let Some(message) = self.monitor.on_status(status.clone())? {
             if !status.checkpoints.is_kept {
                 self.check_rollback("a server was lost")?;

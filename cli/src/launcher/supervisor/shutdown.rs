@@ -8,6 +8,7 @@ use windlass_common::exit::Exit;
 use windlass_common::plan::{Membership, Mode};
 use windlass_common::records::Evaluation;
 use windlass_process::{Failure, OrExit, Outcome};
+use windlass_runs::MetricsWriter;
 use windlass_runs::evaluation::evaluator::{EvalEvent, EvalTiming, LastEvaluation};
 use windlass_runs::run_dir::last_status::{has_taken_steps, was_lost_at_end};
 use windlass_runs::run_dir::{MODEL_FILE, model_file, script_result};
@@ -32,6 +33,7 @@ const GRACE_PERIOD_AFTER_CHECKPOINT: Duration = Duration::from_secs(2);
 /// What the supervisor has learned about a run that has ended.
 pub(in crate::launcher) struct RunOutcome {
     pub(in crate::launcher) restarts: Restarts,
+    pub(crate) metrics: MetricsWriter,
     pub(crate) evaluations: Vec<Evaluation>,
     pub(crate) last: Option<LastEvaluation>,
     /// The parameters with the best evaluation, if that was made in this launch.
@@ -96,7 +98,7 @@ impl Supervisor {
         let stopped_at_checkpoint = self.stops_at_checkpoint();
         let reached_target = stopped_at_checkpoint || matches!(self.target, Target::Concluded(_));
         self.progress.clear();
-        self.metrics.add_logged();
+        self.metrics.follow();
         let would_fail_again = self.monitor.status.as_ref().is_some_and(|status| status.repeats);
         // A run may be interrupted before any status has shown that it is training.
         let has_trained = self.has_trained || has_taken_steps(self.processes.directory());
@@ -105,6 +107,7 @@ impl Supervisor {
         RunOutcome {
             has_obstacle: self.processes.script.as_ref().is_some_and(|script| script.has_obstacle()),
             restarts: self.processes.restarts,
+            metrics: self.metrics,
             evaluations,
             last,
             best,

@@ -159,7 +159,7 @@ impl Coordinator {
         }
         if self.is_placed() {
             // The run has already resumed without this server.
-            self.recover_or_fail(format!("{server} at {address} has rejoined"), out);
+            self.recover_or_fail(format!("{server} was lost, and has restarted at {address}"), out);
             return;
         }
         self.servers.insert(server, Server { session, address, copies });

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use tracing::field::{DisplayValue, display};
 use windlass_common::ids::{ServerId, ShardId};
 use windlass_common::records::{CurvePoint, Event, Summary};
-use windlass_common::wire::{Body, Profile, ServerMeter};
+use windlass_common::wire::{Body, Profile, ServerMeter, Status};
 use windlass_ps_core::SessionId;
 use windlass_transport::Role;
 
@@ -65,7 +65,7 @@ impl CoordinatorThread {
         if self.curve.has_new_pushes() {
             self.log_curve_point();
         }
-        let last = LastStatus { status: self.core.status(), profiles: self.profiles.all() };
+        let last = LastStatus { status: self.status(), profiles: self.profiles.all() };
         if let Err(error) = self.directory.write_status(&last) {
             tracing::warn!(%error, "could not save the final status");
         }
@@ -82,7 +82,9 @@ impl CoordinatorThread {
     ) {
         let (server, examples_wasted) = (self.core.primary(shard), self.tally.wasted_examples());
         let arrival = ShardArrival { point, shard, server, at_us, meter, examples_wasted };
-        if let Some(line) = self.evaluation_points.add(arrival, self.plan.cluster.shards()) {
+        if let Some(line) =
+            self.evaluation_points.add(arrival, self.plan.cluster.shards(), &self.tally.measured)
+        {
             self.log.write(&line);
         }
     }
@@ -98,13 +100,19 @@ impl CoordinatorThread {
             others.iter().for_each(|&session| self.send(session, Body::ReadTraffic));
             self.traffic.begin(now, clock::now().0, &self.meters.total(), others);
         }
-        if let Some(line) = self.traffic.take_complete() {
+        if let Some(line) = self.traffic.take_complete(&self.tally.measured) {
             self.log.write(&line);
         }
     }
 
+    fn status(&self) -> Status {
+        let mut status = self.core.status();
+        self.tally.measured.complete(&mut status);
+        status
+    }
+
     fn log_curve_point(&mut self) {
-        let status = self.core.status();
+        let status = self.status();
         let point = self.curve.take_point(clock::now(), &self.plan, &status);
         if self.last_progress.is_none_or(|last| last.elapsed() >= PROGRESS_INTERVAL) {
             self.last_progress = Some(Instant::now());

@@ -15,12 +15,15 @@ use windlass_process::{OrExit, Outcome, remark};
 use windlass_report::Outcome as RunStatus;
 use windlass_runs::run_dir::{self, MODEL_FILE, PLAN_FILE, discovery, privacy, read_plan};
 
+use crate::args::Flag;
+use crate::config::RunConfig;
+
 /// The file in a run directory that holds a [`Record`].
 const RECORD_FILE: &str = "outcome.json";
 
-/// Runs that an earlier format recorded are not reused, because their clock may include loading the data.
-const FORMAT: u32 = 3;
-/// For built-in models, the clock has been the same since this format.
+const FORMAT: u32 = 4;
+/// Runs of earlier formats are not reused, because their clock may include loading the data.
+const SCRIPT_FORMAT_MIN: u32 = 3;
 const BUILT_IN_FORMAT_MIN: u32 = 2;
 
 /// The hash of each file's content, by path.
@@ -35,26 +38,55 @@ pub(super) enum Key {
 }
 
 impl Key {
-    /// Extends a script's settings by its working directory, the files that its command names, and the paths of
-    /// `--collect`, without which it may have read the files of another run.
-    pub(super) fn for_script(settings: Value, command: &[OsString], collected: &[PathBuf]) -> Self {
+    /// Identifies a script's run without starting the script: by its settings, its working directory, the files that its
+    /// command names, and the paths of `--collect`, without which it may have read the files of another run.
+    pub(super) fn for_script(
+        config: &RunConfig,
+        command: &[OsString],
+        collected: &[PathBuf],
+    ) -> Outcome<Self> {
+        // The draft covers the defaults. The flags cover settings that depend on what the script declares.
+        // The metric does not affect training, so it can be corrected afterward.
+        let draft = Plan { metric: None, ..config.draft("any")? }.to_text();
+        let flags = config
+            .given
+            .filter(|flag| [Flag::Seed, Flag::Metric].iter().all(|other| other.to_string() != flag));
+        let settings = json!({
+            "command": config.workload.command(), "flags": flags, "draft": draft, "client_updates": config.client_updates
+        });
         let values = command.iter().filter_map(|word| Some(word.to_str()?.split_once('=')?.1.into()));
         let files = hash_files(command.iter().map(PathBuf::from).chain(values));
         let directory = std::env::current_dir().unwrap_or_default().to_string_lossy().into_owned();
         let collected = Vec::from_iter(collected.iter().map(|path| path.to_string_lossy()));
-        Self::Script(
+        Ok(Self::Script(
             json!({ "settings": settings, "directory": directory, "files": files, "collect": collected }),
-        )
+        ))
     }
 }
 
+/// What has become of a run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum State {
+    /// It has started, but has no result.
+    Running,
+    /// It has a result, and its comparison is unfinished.
+    Ended,
+    /// It is part of a finished comparison.
+    Reported,
+    /// Its result does not count, because it was repeated or cannot be compared.
+    Discarded,
+}
+
 /// How a run ended, and what it depended on.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 struct Record {
     /// 0 in the first format, which had no number.
     #[serde(default)]
     format: u32,
     ended: RunStatus,
+    /// `None` before format 4.
+    state: Option<State>,
     /// The key of a script's run.
     #[serde(default, skip_serializing_if = "Value::is_null")]
     key: Value,
@@ -73,8 +105,9 @@ impl Record {
             RunStatus::TimedOut { after_s } => time_limit.is_some_and(|limit| after_s >= limit.as_secs()),
             RunStatus::Failed { .. } => false,
         };
-        let format_min = if matches!(key, Key::Plan(_)) { BUILT_IN_FORMAT_MIN } else { FORMAT };
+        let format_min = if matches!(key, Key::Plan(_)) { BUILT_IN_FORMAT_MIN } else { SCRIPT_FORMAT_MIN };
         is_final
+            && !matches!(self.state, Some(State::Running | State::Discarded))
             && (format_min..=FORMAT).contains(&self.format)
             && hash_files(self.sources.keys().map(PathBuf::from)) == self.sources
             && match key {
@@ -103,28 +136,46 @@ fn numbered(base: &Path) -> (Vec<PathBuf>, PathBuf) {
     (existing.collect(), (1..u32::MAX).map(nth).find(|path| !path.exists()).unwrap_or_default())
 }
 
-/// Looks for a matching run in `base`, `base.2`, `base.3` and so on.
+/// A finished run that matches an experiment.
+pub(super) struct Found {
+    pub(super) directory: PathBuf,
+    pub(super) status: RunStatus,
+    pub(super) sources: FileHashes,
+    /// `None` if an earlier version has made the run.
+    pub(super) state: Option<State>,
+}
+
+/// Looks for matching runs in `base`, `base.2`, `base.3` and so on.
 pub(super) fn find(
     base: &Path,
     (key, hosts): (&Key, &Value),
     time_limit: Option<Duration>,
-) -> Outcome<Option<(PathBuf, RunStatus)>> {
+) -> Outcome<Vec<Found>> {
+    let mut found = Vec::new();
     for directory in numbered(base).0 {
         if let Some(record) = read_record(&directory)?
             && record.hosts == *hosts
             && record.is_reusable(&directory, key, time_limit)
         {
-            return Ok(Some((directory, record.ended)));
+            found.push(Found {
+                directory,
+                status: record.ended,
+                sources: record.sources,
+                state: record.state,
+            });
         }
     }
-    Ok(None)
+    Ok(found)
 }
 
 /// Frees the first of those directories whose run left no result, or names the next one.
 pub(super) async fn free_directory(base: &Path) -> Outcome<PathBuf> {
-    let lacks_result = |directory: &PathBuf| {
-        matches!(read_record(directory), Ok(None | Some(Record { ended: RunStatus::Failed { .. }, .. })))
-            && !directory.join(MODEL_FILE).exists()
+    let lacks_result = |directory: &PathBuf| match read_record(directory) {
+        Ok(Some(Record { state: Some(State::Running), .. })) => true,
+        Ok(None | Some(Record { ended: RunStatus::Failed { .. }, .. })) => {
+            !directory.join(MODEL_FILE).exists()
+        }
+        _ => false,
     };
     let (existing, next) = numbered(base);
     let Some(directory) = existing.into_iter().find(lacks_result) else { return Ok(next) };
@@ -151,9 +202,39 @@ pub(super) fn store(
     status: &RunStatus,
 ) -> Outcome<()> {
     let key = if let Key::Script(key) = key { key } else { Value::Null };
-    let text = serde_json::to_string(&Record { format: FORMAT, ended: status.clone(), key, hosts, sources })
-        .or_exit(Exit::System)?;
-    run_dir::write_whole(directory, RECORD_FILE, &text)
+    write_record(
+        directory,
+        &Record { format: FORMAT, ended: status.clone(), state: Some(State::Ended), key, hosts, sources },
+    )
+}
+
+/// Records that a run is about to start, so that it is replaced if it is interrupted.
+pub(super) fn begin(directory: &Path) -> Outcome<()> {
+    let ended = RunStatus::Failed { reason: "it has not finished".into() };
+    run_dir::create(directory)?;
+    write_record(
+        directory,
+        &Record { format: FORMAT, ended, state: Some(State::Running), ..Record::default() },
+    )
+}
+
+/// Records what has become of a run, unless it has been moved or removed.
+pub(crate) fn set_state(directory: &Path, state: State) -> Outcome<()> {
+    match read_record(directory)? {
+        Some(record) if record.state != Some(state) => {
+            write_record(directory, &Record { state: Some(state), ..record })
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Whether a comparison has left this run without a result that counts.
+pub(crate) fn is_left_over(directory: &Path) -> bool {
+    matches!(read_record(directory), Ok(Some(Record { state: Some(State::Running | State::Discarded), .. })))
+}
+
+fn write_record(directory: &Path, record: &Record) -> Outcome<()> {
+    run_dir::write_whole(directory, RECORD_FILE, &serde_json::to_string(record).or_exit(Exit::System)?)
 }
 
 fn read_record(directory: &Path) -> Outcome<Option<Record>> {

@@ -7,55 +7,99 @@ use windlass_common::metric::{ACCURACY, LOG_LOSS, LOSS, Metric};
 use windlass_common::records::Metrics;
 use windlass_report::EvaluationSet;
 
-/// Precedes the validation metrics of Trainer, Lightning and Keras. See python/windlass/_validation_log.py.
+/// Precedes the validation metrics of Trainer, Lightning and Keras. Earlier versions logged them under such names.
 const TRAINER_PREFIX: &str = "trainer/";
 /// Precedes the metrics on a script's validation set in its evaluations, however the script has spelled that.
 pub const VALIDATION_PREFIX: &str = "val_";
 
 /// The metrics of one call of `windlass.log`, or of one printed line.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub(super) struct Logged {
     pub(super) at_us: u64,
     /// The steps or rounds that rank 0 had completed, if that is known.
     pub(super) step: Option<u64>,
-    pub(super) metrics: BTreeMap<String, f64>,
+    pub(super) metrics: Vec<(String, f64)>,
+}
+
+impl Logged {
+    fn value(&self, name: &str) -> Option<f64> {
+        self.metrics.iter().find(|(own, _)| own == name).map(|&(_, value)| value)
+    }
 }
 
 /// What the workers of a run have logged.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq)]
 pub(super) struct Calls {
-    of_first: Vec<Logged>,
-    /// The validations by the trainers of the other workers.
-    of_others: BTreeMap<WorkerId, Vec<Logged>>,
+    of_rank_0: Vec<Logged>,
+    /// The validations by each worker's trainer, each with its examples unless it covers those of all workers.
+    of_trainers: BTreeMap<WorkerId, Vec<(Logged, Option<u64>)>>,
 }
 
 impl Calls {
     pub(super) fn add(&mut self, worker: WorkerId, call: Logged) {
-        if worker.0 == 0 {
-            self.of_first.push(call);
-        } else if is_of_trainer(&call) {
-            self.of_others.entry(worker).or_default().push(call);
+        if call.metrics.iter().any(|(name, _)| name.starts_with(TRAINER_PREFIX)) {
+            self.of_trainers.entry(worker).or_default().push((call, Some(1)));
+        } else if worker.0 == 0 {
+            self.of_rank_0.push(call);
         }
     }
 
-    /// The calls of rank 0. A trainer may give each worker a part of the validation set, so its results are averaged.
-    pub(super) fn pooled(&self) -> Vec<Logged> {
-        let mut calls = self.of_first.clone();
-        for (index, call) in calls.iter_mut().filter(|call| is_of_trainer(call)).enumerate() {
-            let others = Vec::from_iter(self.of_others.values().filter_map(|calls| calls.get(index)));
-            call.at_us = others.iter().map(|other| other.at_us).fold(call.at_us, u64::max);
-            for (name, value) in &mut call.metrics {
-                let gaps =
-                    Vec::from_iter(others.iter().filter_map(|other| Some(other.metrics.get(name)? - *value)));
-                *value += gaps.iter().sum::<f64>() / (gaps.len() + 1) as f64;
-            }
-        }
+    pub(super) fn add_validation(
+        &mut self,
+        worker: WorkerId,
+        (at_us, step): (u64, u64),
+        examples: Option<u64>,
+        metrics: &[(String, Option<f64>)],
+    ) {
+        let metrics = metrics
+            .iter()
+            .map(|(name, value)| (format!("{TRAINER_PREFIX}{name}"), value.unwrap_or(f64::NAN)));
+        let call = Logged { at_us, step: Some(step), metrics: metrics.collect() };
+        self.of_trainers.entry(worker).or_default().push((call, examples));
+    }
+
+    /// The calls of rank 0 for which `counts` is true. Each result of its trainer becomes the mean over the examples of all
+    /// workers.
+    pub(super) fn pooled(&self, counts: impl Fn(&Logged) -> bool) -> Vec<Logged> {
+        let workers = self.of_trainers.values().map(|calls| calls.iter().filter(|(call, _)| counts(call)));
+        let workers = Vec::from_iter(workers.map(Vec::from_iter));
+        let validations =
+            workers.first().into_iter().flatten().enumerate().map(|(index, (first, examples))| {
+                let parts =
+                    workers.iter().filter_map(|calls| calls.get(index)).filter(|_| examples.is_some());
+                let mut pooled = first.clone();
+                pooled.at_us = parts.clone().map(|(part, _)| part.at_us).fold(first.at_us, u64::max);
+                for (name, value) in &mut pooled.metrics {
+                    let gaps = parts
+                        .clone()
+                        .filter_map(|(part, weight)| Some((part.value(name)? - *value, (*weight)? as f64)));
+                    let (sum, total) = gaps
+                        .fold((0.0, 0.0), |(sum, total), (gap, weight)| (sum + gap * weight, total + weight));
+                    *value += if total > 0.0 { sum / total } else { 0.0 };
+                }
+                pooled
+            });
+        let mut calls =
+            Vec::from_iter(self.of_rank_0.iter().filter(|call| counts(call)).cloned().chain(validations));
+        calls.sort_by_key(|call| call.at_us);
         calls
     }
 }
 
-fn is_of_trainer(call: &Logged) -> bool {
-    call.metrics.keys().any(|name| name.starts_with(TRAINER_PREFIX))
+/// The mean of the first worker's metrics over the examples of all workers, at the time of the last one.
+fn mean(parts: &[&(Logged, Option<u64>)]) -> Logged {
+    let mut mean = parts[0].0.clone();
+    mean.at_us = parts.iter().map(|(part, _)| part.at_us).fold(0, u64::max);
+    for (name, value) in &mut mean.metrics {
+        // Summing the differences leaves a value that all workers share exactly as it is.
+        let gaps = parts
+            .iter()
+            .filter_map(|(part, examples)| Some((part.value(name)? - *value, (*examples)? as f64)));
+        let (sum, total) =
+            gaps.fold((0.0, 0.0), |(sum, total), (gap, weight)| (sum + gap * weight, total + weight));
+        *value += if total > 0.0 { sum / total } else { 0.0 };
+    }
+    mean
 }
 
 /// The data that the prefix of a metric's name refers to, from the most to the least preferred.
@@ -107,10 +151,12 @@ fn find<'a>(names: &BTreeSet<&'a String>, metric: &str) -> Option<&'a String> {
 
 /// Where the evaluations of a script come from, if not from an evaluation function.
 #[derive(Clone, Debug)]
-pub(super) struct Source {
+pub(crate) struct Source {
     /// Completes "The results are ...".
-    pub(super) description: String,
-    pub(super) set: EvaluationSet,
+    pub(crate) description: String,
+    pub(crate) set: EvaluationSet,
+    /// Whether it is a plain `loss`, which is usually that of training.
+    pub(super) is_plain_loss: bool,
 }
 
 impl Source {
@@ -125,25 +171,23 @@ impl Source {
             Some(key) => format!("the trainer's `{key}`, averaged over the workers"),
             None => format!("the `{key}` that rank 0 logged"),
         };
-        Self { description, set }
+        Self { description, set, is_plain_loss: name.preference().0 }
     }
 }
 
 /// The names in these calls, as the script has spelled them.
 pub(super) fn names(calls: &[Logged]) -> BTreeSet<String> {
-    calls
-        .iter()
-        .flat_map(|call| call.metrics.keys())
-        .map(|name| name.trim_start_matches(TRAINER_PREFIX).to_owned())
-        .collect()
+    keys(calls).into_iter().map(|name| name.trim_start_matches(TRAINER_PREFIX).to_owned()).collect()
+}
+
+fn keys(calls: &[Logged]) -> BTreeSet<&String> {
+    calls.iter().flat_map(|call| &call.metrics).map(|(name, _)| name).collect()
 }
 
 /// Whether logged metrics take precedence over those of `validate=`. They do only if those lack the metric, because a
 /// script that passes `validate=` has its local model after its batches.
 pub(super) fn is_preferred(logged: &[Logged], validations: &[Logged], metric: &Metric) -> bool {
-    let has_metric = |calls: &[Logged]| {
-        find(&calls.iter().flat_map(|call| call.metrics.keys()).collect(), &metric.name).is_some()
-    };
+    let has_metric = |calls: &[Logged]| find(&keys(calls), &metric.name).is_some();
     has_metric(logged) && !has_metric(validations)
 }
 
@@ -152,7 +196,7 @@ pub(super) fn evaluations<'a>(
     calls: &'a [Logged],
     metric: &Metric,
 ) -> Option<(Source, Vec<(&'a Logged, Metrics)>)> {
-    let names = BTreeSet::from_iter(calls.iter().flat_map(|call| call.metrics.keys()));
+    let names = keys(calls);
     let [ranking, accuracy, loss] = [metric.name.as_str(), ACCURACY, LOSS].map(|name| find(&names, name));
     let ranking = ranking.or(loss.filter(|_| metric.name == LOG_LOSS));
     let key = ranking.or(accuracy).or(loss)?;
@@ -171,7 +215,7 @@ pub(super) fn evaluations<'a>(
         calls.iter().flat_map(|call| &call.metrics).map(|(name, value)| (name, *value)).collect()
     };
     let evaluation = |group: &'a [Logged]| {
-        Some((group.iter().find(|call| call.metrics.contains_key(key))?, convert(merged(group))))
+        Some((group.iter().find(|call| call.value(key).is_some())?, convert(merged(group))))
     };
     let mut evaluations = Vec::from_iter(groups(calls).into_iter().filter_map(evaluation));
     // The final result has the latest value of every metric.
@@ -184,7 +228,7 @@ fn groups(calls: &[Logged]) -> Vec<&[Logged]> {
     let (mut groups, mut start) = (Vec::new(), 0);
     for (index, call) in calls.iter().enumerate() {
         let conflicts = |other: &Logged| {
-            other.step != call.step || other.metrics.keys().any(|name| call.metrics.contains_key(name))
+            other.step != call.step || other.metrics.iter().any(|(name, _)| call.value(name).is_some())
         };
         if calls[start..index].iter().any(conflicts) {
             groups.push(&calls[start..index]);

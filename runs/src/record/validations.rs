@@ -1,22 +1,19 @@
 //! Reads what each site of a study has reported about each global model.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 
 use windlass_common::ids::WorkerId;
 use windlass_common::plan::{Mode, Plan};
-use windlass_common::records::{Event, Summary};
+use windlass_common::records::{Event, EventLine, Summary};
 use windlass_common::wire::Validation;
 use windlass_study::LATE_VALIDATIONS_FILE;
 
-use super::EVENTS_FILE;
-use super::tail::{Tail, parse_unless_push};
-
-/// The sites' results for one model.
-pub type SiteResults = BTreeMap<WorkerId, Validation>;
+use super::RunRecord;
+use crate::run_dir::SiteResults;
+use crate::run_dir::tail::Tail;
 
 /// The validations in a log.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct Validations {
     pub names: BTreeMap<WorkerId, String>,
     pub by_round: BTreeMap<u64, SiteResults>,
@@ -26,30 +23,23 @@ pub struct Validations {
     last_summarized: Option<u64>,
 }
 
-impl Validations {
-    /// The validations that were reported while the run trained.
-    pub fn during(run: &Path) -> Self {
-        Self::read(&run.join(EVENTS_FILE))
-    }
-
-    /// Those together with the ones that were reported after its end.
-    pub fn all(run: &Path) -> Self {
-        let (mut all, late) = (Self::during(run), Self::read(&run.join(LATE_VALIDATIONS_FILE)));
+impl RunRecord {
+    /// The validations that the sites have reported, including those after the end of the run.
+    pub fn all_validations(&self) -> Validations {
+        let late = Tail::read(self.directory.join(LATE_VALIDATIONS_FILE), |late: &mut Validations, text| {
+            EventLine::parse(text).iter().for_each(|line| late.add(&line.event));
+        });
+        let mut all = self.history().validations.clone();
         all.names.extend(late.names);
         for (site, validation) in late.by_round.into_values().flatten() {
             all.by_round.entry(validation.round).or_default().entry(site).or_insert(validation);
         }
         all
     }
+}
 
-    fn read(log: &Path) -> Self {
-        Tail::read(log.to_owned(), |validations: &mut Self, text| {
-            if let Some(line) = parse_unless_push(text) {
-                validations.add(&line.event);
-            }
-        })
-    }
-
+impl Validations {
+    /// Adds an event of the log.
     pub fn add(&mut self, event: &Event) {
         match event {
             Event::Sites { sites } => {

@@ -9,16 +9,21 @@ use windlass_process::{OrExit, Outcome};
 
 use crate::run_dir::write_whole;
 
-const CHOICE_FILE: &str = "metric.json";
+/// The file in a run directory that holds a [`MetricChoice`].
+pub const CHOICE_FILE: &str = "metric.json";
 
 /// The values of `--metric` and `--metric-pattern` in the latest comparison that has used a script's run.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct MetricChoice {
+    /// The ranking metric, unless it is the default.
     pub metric: Option<Metric>,
+    /// The text of the [`MetricPattern`](super::MetricPattern).
     pub pattern: Option<String>,
 }
 
 impl MetricChoice {
+    /// Stores the choice in a run directory.
+    ///
     /// # Errors
     /// If the file cannot be written.
     pub fn save(&self, run: &Path) -> Outcome<()> {

@@ -9,18 +9,21 @@ use std::time::{Duration, SystemTime};
 
 use windlass_common::exit::{Exit, FailureKind};
 use windlass_hosts::Cluster;
-use windlass_process::{Failure, OrExit, Outcome, remark};
+use windlass_process::{Failure, OrExit, Outcome, remark, remark_once};
 use windlass_report::Outcome as RunStatus;
 use windlass_runs::evaluation::evaluator::EvalTiming;
+use windlass_runs::record::MetricChoice;
 use windlass_runs::run_dir;
 use windlass_runs::run_dir::script_files::{Collection, CollectionStep};
 
-use super::options::{LaunchOptions, OverlapRequest, Start};
-use super::prepare::prepare;
-use super::signals::Interrupts;
 use crate::config::RunConfig;
+use crate::launcher::signals::Interrupts;
+use crate::launcher::{LaunchOptions, OverlapRequest, Start, or_never, prepare};
+use crate::ui::report::REPORT_FILE;
 use cache::Key;
+pub(crate) use cache::{State, is_left_over, set_state};
 use modules::ImportedModules;
+pub(super) use modules::Sources;
 
 /// How many times a worker that dies is restarted.
 const RESTARTS: u32 = 2;
@@ -40,6 +43,15 @@ pub(crate) struct Experiment {
     pub(crate) time_limit: Option<Duration>,
     pub(crate) collection: Collection,
     pub(crate) cluster: Option<Arc<Cluster>>,
+    pub(crate) script: ScriptOptions,
+}
+
+/// What only the experiments of a script have.
+#[derive(Debug, Default)]
+pub(crate) struct ScriptOptions {
+    pub(super) metric: Option<MetricChoice>,
+    /// Whether the runs of finished comparisons count. The script's data may have changed since.
+    pub(super) reuses_reported: bool,
 }
 
 /// An experiment that has ended.
@@ -49,13 +61,14 @@ pub(crate) struct ExperimentResult {
     pub(crate) status: RunStatus,
     /// Whether the run is from an earlier invocation.
     pub(crate) is_cached: bool,
+    pub(super) sources: Sources,
 }
 
 impl Experiment {
     /// Runs the experiment, unless a run with the same settings, data and script has already finished.
     ///
     /// # Errors
-    /// If the run cannot start, or on an interruption. A run that diverges, fails or times out is a result.
+    /// If the run cannot start or be recorded, or on an interruption. A run that diverges, fails or times out is a result.
     pub(crate) async fn run(&self, interrupts: &mut Interrupts) -> Outcome<ExperimentResult> {
         if self.config.settings.compression.overlap {
             return self.attempt(OverlapRequest::Required, interrupts).await;
@@ -76,9 +89,7 @@ impl Experiment {
     ) -> Outcome<ExperimentResult> {
         // A script is not started just to look up its result, so its plan is not known yet.
         let (key, planned) = match self.config.workload.script() {
-            Some(command) => {
-                (Key::for_script(self.config.script_key()?, command, &self.collection.paths), None)
-            }
+            Some(command) => (Key::for_script(&self.config, command, &self.collection.paths)?, None),
             None => {
                 let config = self.config.clone();
                 let planned = interrupts.run_blocking(move || config.plan("any", None)).await?;
@@ -86,25 +97,49 @@ impl Experiment {
             }
         };
         let hosts = self.cluster.as_deref().map(Cluster::key).unwrap_or_default();
+        let mut outdated = Vec::new();
         for base in self.adopted_as.iter().chain([&self.directory]) {
-            if let Some((directory, status)) = cache::find(base, (&key, &hosts), self.time_limit)? {
-                return Ok(ExperimentResult { directory, status, is_cached: true });
+            for cache::Found { directory, status, sources, state } in
+                cache::find(base, (&key, &hosts), self.time_limit)?
+            {
+                let has_report = || self.collection.out.join(REPORT_FILE).exists();
+                let is_reported = state.map_or_else(has_report, |state| state == State::Reported);
+                if planned.is_some() || self.script.reuses_reported || !is_reported {
+                    self.script.metric.iter().try_for_each(|choice| choice.save(&directory))?;
+                    return Ok(ExperimentResult {
+                        directory,
+                        status,
+                        is_cached: true,
+                        sources: Sources::unchanged(sources),
+                    });
+                }
+                remark_once(
+                    "note: repeating the runs of a finished comparison, because the script's data may have changed; pass \
+                     `--reuse` to reuse them",
+                );
+                outdated.push(directory);
             }
         }
         let directory = cache::free_directory(&self.directory).await?;
+        cache::begin(&directory)?;
+        self.script.metric.iter().try_for_each(|choice| choice.save(&directory))?;
         let start =
             Start::New { name: None, directory: Some(directory.clone()), planned: planned.map(Box::new) };
-        let modules = ImportedModules::new()?;
+        let modules = ImportedModules::new(self.config.workload.script().unwrap_or_default())?;
         self.collect(CollectionStep::Begin(directory.clone()), interrupts).await?;
         let ended = self.launch(start, self.options(modules.file(), overlap), interrupts).await;
         // The next command would otherwise take what the user has saved there in the meantime for this run's.
         let failure = ended.inspect_err(|_| drop(self.collection.check()))?;
         let status = failure.as_ref().map_or(RunStatus::Completed, |failure| self.status_after(failure));
         self.collect(CollectionStep::End(directory.clone()), interrupts).await?;
-        cache::store(&directory, (key, hosts), modules.hashes()?, &status)?;
+        let sources = modules.sources()?;
+        cache::store(&directory, (key, hosts), sources.stored(), &status)?;
+        if !matches!(status, RunStatus::Failed { .. }) {
+            outdated.iter().try_for_each(|directory| set_state(directory, State::Discarded))?;
+        }
         match failure.filter(|failure| failure.kind == Some(FailureKind::CannotOverlap)) {
             Some(failure) if overlap == OverlapRequest::IfPossible => Err(failure),
-            _ => Ok(ExperimentResult { directory, status, is_cached: false }),
+            _ => Ok(ExperimentResult { directory, status, is_cached: false, sources }),
         }
     }
 
@@ -130,15 +165,23 @@ impl Experiment {
         options: LaunchOptions,
         interrupts: &mut Interrupts,
     ) -> Outcome<Option<Failure>> {
-        let run = prepare(&self.config, start, options, interrupts).await?;
+        // The run's own time limit begins only when its script has joined.
+        let limit = self.time_limit.filter(|_| self.config.workload.script().is_some());
+        let run = tokio::select! {
+            run = prepare(&self.config, start, options, interrupts) => run?,
+            () = or_never(limit.map(tokio::time::sleep)) => {
+                let failure = Failure::new(Exit::Run, "the script did not join the run within the time limit");
+                return Err(failure.with_kind(FailureKind::TimedOut));
+            }
+        };
         match run.execute(interrupts).await {
-            Err(failure) if failure.exit == Exit::Interrupted => Err(failure),
+            Err(failure) if matches!(failure.exit, Exit::Interrupted | Exit::System) => Err(failure),
             // A run that is already shutting down takes a signal only as a request to hurry.
             ended => interrupts.check().map(|()| ended.err()),
         }
     }
 
-    fn status_after(&self, failure: &Failure) -> RunStatus {
+    pub(super) fn status_after(&self, failure: &Failure) -> RunStatus {
         match failure.kind {
             Some(FailureKind::TimedOut) => {
                 RunStatus::TimedOut { after_s: self.time_limit.unwrap_or_default().as_secs() }

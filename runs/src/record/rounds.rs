@@ -6,16 +6,14 @@ use windlass_common::ids::ClientId;
 use windlass_common::plan::{ClientWeighting, Mode};
 use windlass_common::records::{Event, EventLine, PushRecord, RoundRecord};
 use windlass_common::wire::ProfileSource;
-use windlass_report::live::{CohortMember, LiveClient, LiveRound};
-
-use super::processes::breakdown;
+use windlass_report::live::{CohortMember, LiveClient, LiveRound, TimeBreakdown};
 
 /// Only this many recent rounds are retained.
 const ROUNDS_MAX: usize = 500;
 /// Only this many clients of a round are listed.
 const COHORT_MAX: usize = 20;
 
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq)]
 struct Round {
     /// The weights of its cohort are not normalized yet.
     data: LiveRound,
@@ -26,16 +24,45 @@ struct Round {
 }
 
 /// The recent rounds, and the counts of each client.
-#[derive(Debug, Default)]
-pub(super) struct Rounds {
+#[derive(Debug, Default, PartialEq)]
+pub struct Rounds {
     rounds: BTreeMap<u64, Round>,
-    pub(super) clients: BTreeMap<u32, LiveClient>,
+    clients: BTreeMap<u32, LiveClient>,
+    /// What has been counted for which client in which round, so that a rollback can undo it.
+    counted: Vec<(u64, ClientId, Count)>,
+    /// The rounds of FedAvg that the model has had so far, and those that rollbacks have discarded.
+    closed: u64,
+    pub(crate) undone: u64,
     /// When the last step was applied. In asynchronous modes, each step is shown as a round.
     last_step_us: u64,
 }
 
+/// What has become of a client's update.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Count {
+    Used,
+    Late,
+    Dropped,
+}
+
+impl Count {
+    fn of(self, client: &mut LiveClient) -> &mut u64 {
+        match self {
+            Self::Used => &mut client.used,
+            Self::Late => &mut client.late,
+            Self::Dropped => &mut client.dropped,
+        }
+    }
+}
+
 impl Rounds {
-    pub(super) fn recent(&self) -> Vec<LiveRound> {
+    /// The counts and the latest loss of a client.
+    pub fn of_client(&self, client: u32) -> LiveClient {
+        self.clients.get(&client).cloned().unwrap_or_default()
+    }
+
+    /// The latest rounds, oldest first.
+    pub fn recent(&self) -> Vec<LiveRound> {
         let normalized = |round: &Round| {
             let mut data = round.data.clone();
             for weight in data.cohort.iter_mut().filter_map(|member| member.weight.as_mut()) {
@@ -52,8 +79,11 @@ impl Rounds {
     /// Adds an event. The caller passes the pushes of one shard only.
     pub(super) fn add(&mut self, &EventLine { at_us, ref event }: &EventLine, mode: &Mode) {
         match (event, mode) {
+            _ if mode.local().is_none() => {}
             (Event::Started, _) => self.last_step_us = at_us,
             (Event::Opened(record), Mode::Fedavg(_)) => {
+                self.undone +=
+                    std::mem::replace(&mut self.closed, record.step.0).saturating_sub(record.step.0);
                 let round = self.open(record.step.0, at_us);
                 record.clients.iter().for_each(|&client| round.select(client));
             }
@@ -75,7 +105,7 @@ impl Rounds {
                 self.add_buffered(at_us, push, scaling.factor(push.staleness.unwrap_or(0)), 1);
             }
             (Event::Late(push), _) => {
-                self.client(push.client).late += 1;
+                self.count(push.client, Count::Late);
                 self.rounds.entry(push.step.0).and_modify(|round| {
                     round.data.late += 1;
                     round.set_outcome(push.client, "late", None);
@@ -93,13 +123,13 @@ impl Rounds {
                         .for_each(|&c| round.select(c));
                 }
             }
-            (Event::Rejected(push), _) => self.client(push.client).dropped += 1,
-            (Event::Dropped { client, .. }, _) => self.client(*client).dropped += 1,
+            (Event::Rejected(push), _) => self.count(push.client, Count::Dropped),
+            (Event::Dropped { client, .. }, _) => self.count(*client, Count::Dropped),
             (Event::Times { source, rounds }, _) => {
                 for (step, times) in rounds {
                     self.rounds.entry(step.0).and_modify(|round| match source {
-                        ProfileSource::Worker(_) => round.data.client_times += breakdown(times),
-                        _ => round.data.server_times += breakdown(times),
+                        ProfileSource::Worker(_) => round.data.client_times += TimeBreakdown::from(times),
+                        _ => round.data.server_times += TimeBreakdown::from(times),
                     });
                 }
             }
@@ -111,9 +141,18 @@ impl Rounds {
         self.clients.entry(client.0).or_default()
     }
 
+    fn count(&mut self, client: ClientId, count: Count) {
+        *count.of(self.client(client)) += 1;
+        self.counted.push((self.rounds.last_key_value().map_or(0, |(&round, _)| round), client, count));
+    }
+
     fn open(&mut self, round: u64, opened_us: u64) -> &mut Round {
         // After a rollback, the run repeats rounds.
-        self.rounds.split_off(&round);
+        if !self.rounds.split_off(&round).is_empty() {
+            while let Some((_, client, count)) = self.counted.pop_if(|last| last.0 >= round) {
+                *count.of(self.client(client)) -= 1;
+            }
+        }
         if self.rounds.len() == ROUNDS_MAX {
             self.rounds.pop_first();
         }
@@ -122,7 +161,8 @@ impl Rounds {
     }
 
     fn close(&mut self, at_us: u64, record: &RoundRecord) {
-        record.clients.iter().for_each(|&client| self.client(client).used += 1);
+        record.clients.iter().for_each(|&client| self.count(client, Count::Used));
+        self.closed = record.step.0 + 1;
         let Some(round) = self.rounds.get_mut(&record.step.0) else { return };
         round.end(at_us);
         round.data.used = record.clients.len() as u64;
@@ -133,11 +173,14 @@ impl Rounds {
 
     /// Adds a push in a mode that applies one step per `buffer` pushes.
     fn add_buffered(&mut self, at_us: u64, push: &PushRecord, staleness_factor: f32, buffer: u32) {
-        let client = self.client(push.client);
-        (client.used, client.loss) = (client.used + 1, push.loss.map(f64::from));
+        self.client(push.client).loss = push.loss.map(f64::from);
         let step = push.version.map_or(0, |version| version.0.saturating_sub(1));
         let previous_step_us = std::mem::replace(&mut self.last_step_us, at_us);
-        let round = match self.rounds.last_entry().filter(|last| *last.key() == step) {
+        let round = match self
+            .rounds
+            .last_entry()
+            .filter(|last| *last.key() == step && last.get().data.asked < buffer.into())
+        {
             Some(last) => last.into_mut(),
             None => self.open(step, previous_step_us),
         };
@@ -146,6 +189,7 @@ impl Rounds {
         round.set_outcome(push.client, "used", Some(staleness_factor.into()));
         round.end(at_us);
         (round.data.used, round.total_weight) = (round.data.asked, buffer.into());
+        self.count(push.client, Count::Used);
     }
 }
 

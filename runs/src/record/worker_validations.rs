@@ -1,18 +1,15 @@
 //! Averages what the workers of a run outside a study have reported with `validate=`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 
 use windlass_common::ids::WorkerId;
-use windlass_common::records::{Event, EventLine};
 use windlass_common::wire::Validation;
 
-use super::EVENTS_FILE;
-use super::tail::{Tail, parse_unless_push};
+/// The workers' results, in the order of the log.
+#[derive(Debug, Default, PartialEq)]
+pub(super) struct WorkerValidations(Vec<Report>);
 
-/// Follows the validations in a run's event log.
-pub struct WorkerValidations(Tail<Vec<Report>>);
-
+#[derive(Debug, PartialEq)]
 struct Report {
     at_us: u64,
     worker: WorkerId,
@@ -20,30 +17,13 @@ struct Report {
 }
 
 impl WorkerValidations {
-    pub fn new(run: &Path) -> Self {
-        Self(Tail::new(run.join(EVENTS_FILE)))
+    pub(super) fn add(&mut self, at_us: u64, worker: WorkerId, result: &Validation) {
+        self.0.push(Report { at_us, worker, result: result.clone() });
     }
 
-    /// Reads the new lines. Returns the means that a quorum has reported in them.
-    pub fn follow(&mut self) -> Vec<Validation> {
-        let mut means = Vec::new();
-        self.0.follow(|reports, text| match parse_unless_push(text) {
-            Some(EventLine { at_us, event: Event::Validation { worker, validation } }) => {
-                reports.push(Report { at_us, worker, result: validation });
-            }
-            Some(EventLine { event: Event::Validated { mean, has_quorum: true, .. }, .. }) => {
-                means.push(mean)
-            }
-            _ => {}
-        });
-        means
-    }
-
-    /// The mean results of a run, each with its time. The last is that of the last model.
-    pub fn curve(run: &Path) -> Vec<(u64, Validation)> {
-        let mut validations = Self::new(run);
-        validations.follow();
-        curve_of(&validations.0.state)
+    /// The mean results, each with its time. The last is that of the last model.
+    pub(super) fn curve(&self) -> Vec<(u64, Validation)> {
+        curve_of(&self.0)
     }
 }
 

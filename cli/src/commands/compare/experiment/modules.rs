@@ -1,0 +1,85 @@
+//! Collects the user's modules that a script imports, so that editing one invalidates the script's results.
+
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use tempfile::NamedTempFile;
+use windlass_common::exit::Exit;
+use windlass_process::{OrExit, Outcome};
+
+use super::cache::{FileHashes, hash_files};
+use crate::launcher::source_files;
+
+/// Replaces the hash of a file that changed during the run. It matches no content.
+const CHANGED: &str = "changed during the run";
+
+/// A temporary file to which every process of a script appends one path per line.
+pub(super) struct ImportedModules {
+    list: NamedTempFile,
+    /// The scripts that the command names. They need not be Python's.
+    named: Vec<PathBuf>,
+    started: SystemTime,
+}
+
+/// The code that a run has used.
+#[derive(Debug, Default)]
+pub(in crate::commands::compare) struct Sources {
+    hashes: FileHashes,
+    /// The files that were written during the run.
+    written: BTreeSet<String>,
+}
+
+impl Sources {
+    pub(super) fn unchanged(hashes: FileHashes) -> Self {
+        Self { hashes, written: BTreeSet::new() }
+    }
+
+    /// The hashes that a later run must have to reuse this one.
+    pub(super) fn stored(&self) -> FileHashes {
+        let changed = self.written.iter().map(|path| (path.clone(), CHANGED.to_owned()));
+        self.hashes.clone().into_iter().chain(changed).collect()
+    }
+
+    /// Adds the code of a later run. Returns a file that the two runs may have read in different versions.
+    pub(in crate::commands::compare) fn add(&mut self, later: Self) -> Option<String> {
+        for (path, hash) in later.hashes {
+            let is_written = later.written.contains(&path);
+            match self.hashes.insert(path.clone(), hash.clone()) {
+                None => self.written.extend(is_written.then_some(path)),
+                // A module that the script itself generates is written in every run.
+                Some(earlier) if earlier != hash || self.written.contains(&path) && !is_written => {
+                    return Some(path);
+                }
+                Some(_) => {}
+            }
+        }
+        None
+    }
+}
+
+impl ImportedModules {
+    pub(super) fn new(command: &[OsString]) -> Outcome<Self> {
+        let list = NamedTempFile::new().or_fail(Exit::System, "could not create a temporary file")?;
+        let named = source_files(command).filter_map(|path| std::path::absolute(path).ok()).collect();
+        Ok(Self { list, named, started: SystemTime::now() })
+    }
+
+    pub(super) fn file(&self) -> &Path {
+        self.list.path()
+    }
+
+    /// Hashes the modules that have been listed so far.
+    pub(super) fn sources(&self) -> Outcome<Sources> {
+        let list = fs::read_to_string(self.file())
+            .or_fail(Exit::System, format!("could not read {}", self.file().display()))?;
+        let paths: BTreeSet<&str> = list.lines().collect();
+        let hashes = hash_files(paths.into_iter().map(PathBuf::from).chain(self.named.iter().cloned()));
+        let is_older =
+            |path| fs::metadata(path).and_then(|file| file.modified()).is_ok_and(|at| at <= self.started);
+        let written = hashes.keys().filter(|path| !is_older(*path)).cloned().collect();
+        Ok(Sources { hashes, written })
+    }
+}

@@ -1,0 +1,154 @@
+//! Finds out how much training the model of rank 0 had when its script evaluated it.
+
+use windlass_common::plan::{Mode, Plan};
+use windlass_common::records::PushRecord;
+
+use super::History;
+
+/// The training that one version of a model includes.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(super) struct Trained {
+    pub(super) steps: u64,
+    pub(super) pushes: u64,
+    pub(super) examples: u64,
+}
+
+/// The model that rank 0 got at the end of one of its steps.
+#[derive(Clone, Copy, Debug, PartialEq)]
+struct Mark {
+    /// The steps or rounds that rank 0 had then completed.
+    step: u64,
+    at_us: u64,
+    trained: Trained,
+}
+
+/// The models of a script, in order.
+#[derive(Debug, Default, PartialEq)]
+pub(super) struct Steps {
+    of_rank_0: Vec<Mark>,
+    /// In the federated modes without rounds, `validate=` names the versions of the servers' model instead.
+    versions: Vec<Mark>,
+    /// The examples in the latest model of the servers.
+    examples: u64,
+    /// Whether the run has started again since the last push.
+    pub(super) has_restarted: bool,
+}
+
+impl Steps {
+    pub(super) fn add(&mut self, plan: &Plan, at_us: u64, push: &PushRecord) {
+        if std::mem::take(&mut self.has_restarted) {
+            self.undo_after(push.examples_applied.0.saturating_sub(1));
+        }
+        self.examples = push.examples_applied.0;
+        let steps = push.version.unwrap_or_default().0;
+        let trained = Trained { steps, pushes: push.number, examples: push.examples_applied.0 };
+        // In sync, the ranks of a process group report each step separately, so their records interleave.
+        let is_reported = plan.is_averaging() && plan.is_process_group();
+        if plan.mode.local().is_some() && !has_common_model(plan) {
+            self.versions.pop_if(|last| last.step == steps);
+            self.versions.push(Mark { step: steps, at_us, trained });
+        }
+        let step = match plan.is_averaging() {
+            true if is_reported => push.sequence.0,
+            true => steps,
+            false if push.worker.0 == 0 || has_common_model(plan) => push.step.0 + 1,
+            false => return,
+        };
+        let marks = &mut self.of_rank_0;
+        let index = marks.partition_point(|mark| mark.step < step);
+        if index == marks.len() {
+            marks.push(Mark { step, at_us, trained });
+        } else if is_reported {
+            for Mark { trained, .. } in &mut marks[index..] {
+                let steps = trained.steps + u64::from(push.worker.0 == 0);
+                *trained =
+                    Trained { steps, pushes: trained.pushes + 1, examples: trained.examples + push.work };
+            }
+        } else {
+            marks[index].trained = trained;
+        }
+    }
+
+    /// Removes the models beyond these examples, and returns the time of the first of them.
+    pub(super) fn undo_after(&mut self, examples: u64) -> Option<u64> {
+        self.examples = examples;
+        let undo = |marks: &mut Vec<Mark>| {
+            let valid = marks.partition_point(|mark| mark.trained.examples <= examples);
+            marks.drain(valid..).next().map(|mark| mark.at_us)
+        };
+        [&mut self.of_rank_0, &mut self.versions].into_iter().filter_map(undo).min()
+    }
+}
+
+impl History {
+    /// The examples that the latest model has been trained on.
+    pub(crate) fn examples(&self) -> u64 {
+        self.steps.examples.max(self.totals().examples)
+    }
+
+    /// The model after this many steps of rank 0 or, if that is not known, at this time.
+    pub(super) fn trained_at(
+        &self,
+        plan: &Plan,
+        step: Option<u64>,
+        at_us: u64,
+        is_validated: bool,
+    ) -> Trained {
+        let marks = if is_validated && !has_common_model(plan) {
+            &self.steps.versions
+        } else {
+            &self.steps.of_rank_0
+        };
+        let count = marks.partition_point(|mark| step.map_or(mark.at_us <= at_us, |step| mark.step <= step));
+        // A long run's log retains only its latest pushes, so the curves stand in for the earlier ones.
+        let on_curve = || {
+            let until_us = marks.first().map_or(at_us, |first| at_us.min(first.at_us.saturating_sub(1)));
+            let (_, point) = self.curve.points[..self.curve.count_until(until_us)].last()?;
+            let per_step = if has_common_model(plan) { plan.cluster.workers.into() } else { 1 };
+            Some(Trained { steps: point.steps, pushes: point.steps * per_step, examples: point.examples })
+        };
+        marks[..count].last().map(|mark| mark.trained).or_else(on_curve).unwrap_or_default()
+    }
+}
+
+/// Whether all workers get the same model after each step or round.
+fn has_common_model(plan: &Plan) -> bool {
+    matches!(plan.mode, Mode::Sync { .. } | Mode::Fedavg(_))
+}
+
+#[cfg(test)]
+mod tests {
+    use windlass_common::ids::{Examples, Sequence, Step, Version, WorkerId};
+    use windlass_common::plan::ProcessGroup;
+
+    use super::*;
+    use crate::testing::script_plan;
+
+    /// The examples after 0, 1 and 2 steps of rank 0, if these workers' steps of 10 examples arrive in this order.
+    fn examples(plan: &Plan, order: [(u32, u64); 4]) -> [u64; 3] {
+        let mut history = History::default();
+        for (number, (worker, step)) in (1..).zip(order) {
+            let (worker, sequence, step) = (WorkerId(worker), Sequence(step + 1), Step(step));
+            let (version, examples_applied) = (Some(Version(number)), Examples(10 * number));
+            let push = PushRecord {
+                number,
+                worker,
+                sequence,
+                step,
+                version,
+                examples_applied,
+                ..Default::default()
+            };
+            history.steps.add(plan, number, &PushRecord { work: 10, ..push });
+        }
+        [0, 1, 2].map(|step| history.trained_at(plan, Some(step), 9, false).examples)
+    }
+
+    #[test]
+    fn a_late_report_counts_toward_its_step_but_a_late_push_does_not() {
+        let (mut sync, order) = (script_plan("sync"), [(0, 0), (0, 1), (1, 0), (1, 1)]);
+        sync.training.process_group = Some(ProcessGroup::default());
+        assert_eq!(examples(&sync, order), [0, 20, 40]);
+        assert_eq!(examples(&script_plan("async"), order), [0, 10, 20]);
+    }
+}
