@@ -11,7 +11,8 @@ use windlass_common::ids::TableId;
 use windlass_common::problem::Problem;
 use windlass_common::wire::RowGradients;
 
-use crate::{ByRank, Client};
+use crate::client::Client;
+use crate::collectives::ByRank;
 
 type Integers<'py> = PyReadonlyArray1<'py, i64>;
 type Floats<'py> = PyReadonlyArray1<'py, f32>;

@@ -9,7 +9,7 @@ use windlass_common::ids::WorkerId;
 use windlass_common::kernels::elementwise::{ElementType, Reduction};
 use windlass_worker::client::{BlockingGroup, ClientError, Compressor, Reduce, Tensors};
 
-use crate::exception;
+use crate::errors::exception;
 
 /// The codec state of one set of gradients.
 #[pyclass(frozen)]

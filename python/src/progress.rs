@@ -1,0 +1,71 @@
+//! Python bindings that report a script's progress.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use pyo3::prelude::*;
+use windlass_common::records::{InitialModel, Milestone};
+use windlass_common::wire::CallWork;
+
+use crate::client::Client;
+
+#[pymethods]
+impl Client {
+    /// Reports an optimizer step of a rank that averages its gradients in a group. Only one rank's steps count.
+    fn report_step(&self, py: Python<'_>, examples: u32, loss: f32, counts: bool) -> PyResult<()> {
+        self.call(py, |joined| joined.report_step(&self.pace, CallWork { examples, loss, is_step: counts }))
+    }
+
+    /// Records that the script has just waited this long for a group's call.
+    fn waited_for_group(&self, py: Python<'_>, seconds: f64) {
+        let (now, waited) = (Instant::now(), Duration::try_from_secs_f64(seconds).unwrap_or_default());
+        self.timeline.waited(now.checked_sub(waited).unwrap_or(now), now);
+        py.detach(|| self.pace.lock().set_aside(waited));
+    }
+
+    /// Records that training starts waiting for a background push.
+    fn catch_up(&self) {
+        self.timeline.end_overlap(Instant::now());
+    }
+
+    /// Records how long training waited for a background push.
+    fn waited(&self, seconds: f64) {
+        if let Some(joined) = &mut *self.inner.lock() {
+            joined.waited += Duration::from_secs_f64(seconds.max(0.0));
+            joined.add_group_waits(self.pace.lock().take_group_waits());
+            // The wait is no part of the next emulated step.
+            self.pace.lock().begin();
+        }
+    }
+
+    /// Records a local step, which shows the coordinator that this worker is making progress.
+    fn step_alone(&self, py: Python<'_>) {
+        py.detach(|| self.pace.lock().end());
+        self.local_steps.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Reports the script's custom metrics.
+    fn log(&self, py: Python<'_>, metrics: BTreeMap<String, f64>) -> PyResult<()> {
+        self.call(py, |joined| joined.client.log(metrics.into_iter().collect()))
+    }
+
+    /// Records that this worker is about to take its first step, with the shapes and a digest of its parameters.
+    fn report_ready(&self, py: Python<'_>, model: Option<(Vec<Vec<u64>>, String)>) -> PyResult<()> {
+        let model = model.map(|(shapes, weights)| InitialModel::new(&shapes, weights));
+        self.call(py, |joined| joined.client.reach(Milestone::Ready { model }))
+    }
+
+    /// Records that this worker has the final parameters.
+    fn report_finished(
+        &self,
+        py: Python<'_>,
+        steps: u64,
+        coupled_steps: u64,
+        overlaps: bool,
+    ) -> PyResult<()> {
+        self.call(py, |joined| {
+            joined.client.reach(Milestone::Finished { steps, coupled_steps, overlaps: Some(overlaps) })
+        })
+    }
+}
