@@ -12,7 +12,8 @@ from ._runtime import _partition
 from ._runtime._connection import ServerOptimizer
 from ._runtime._launcher import launcher
 from ._session import session
-from ._state._layout import Arrays, Flat, flatten
+from ._state._conventions import conventions
+from ._state._layout import Arrays, flatten
 from ._state._replica import Kind, Named, Replica
 from ._strategies import Gradients, Strategy, choose
 
@@ -22,15 +23,14 @@ class _ArrayReplica(Replica):
 
     is_copy = True
 
-    def __init__(self, named: Mapping[str, ArrayLike], trains_integers: bool) -> None:
+    def __init__(self, named: Mapping[str, ArrayLike]) -> None:
         self.arrays: Named = {name: np.asarray(array) for name, array in named.items()}
         self._types = {name: (array.shape, array.dtype) for name, array in self.arrays.items()}
-        self._trains_integers = trains_integers
         self.rounds_parameters = any(dtype == np.float16 for _, dtype in self._types.values())
 
     def _all_kinds(self) -> dict[str, Kind]:
         return {
-            name: Kind.PARAMETER if dtype.kind in "fcV" or self._trains_integers else Kind.EXACT
+            name: Kind.PARAMETER if dtype.kind in "fcV" or conventions.trains_integers else Kind.EXACT
             for name, (_, dtype) in self._types.items()
         }
 
@@ -87,7 +87,7 @@ class Run:
             raise refused("there are no parameters to train", hint="pass at least one array to join()")
         _errors.calls_join = True
         link = launcher()
-        self._replica = replica = _ArrayReplica(named, link is not None and link.is_released_format)
+        self._replica = replica = _ArrayReplica(named)
         self._strategy: Strategy | None = None
         # True while the script still holds initial arrays that differ from the run's. A step taken from those
         # is discarded.

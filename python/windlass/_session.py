@@ -226,7 +226,7 @@ def _next_strategy(link: Launcher, replica: Replica, declaration: _Declaration, 
 def _connect(link: Launcher, replica: Replica, declaration: _Declaration) -> tuple[Connection, str]:
     """Also returns the digest of the weights that the script has started with."""
     share, examples, evaluate, validate, optimizer = declaration
-    variables = Variables(replica, share, link.is_released_format)
+    variables = Variables(replica, share)
     starting_digest, untrained = (replica.digest(), "") if share == "average" else variables.digests(replica)
     starting_digest += replica.tables.digest()
     if link.init_from is not None:

@@ -36,8 +36,6 @@ class Hello:
     client_updates: int | None
     # Whether the run is part of `windlass compare`.
     is_compared: bool
-    # A run that began before plan format 4 keeps its variables, its strategy and its data order.
-    is_released_format: bool
     # The strategy of a run that resumes.
     share: str | None
     # The setting that rules out averaging gradients, if there is one.

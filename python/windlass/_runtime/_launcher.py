@@ -21,6 +21,7 @@ from numpy.typing import NDArray
 from .. import _errors
 from .._errors import refused, warn, with_hint
 from .._state import _random
+from .._state._conventions import conventions
 from .._state._table import Wanted
 from .._windlass import Client, Refused, StudyComplete, WindlassError
 from . import _exit, _island, _names, _watchdog
@@ -65,6 +66,7 @@ class Launcher(Hello):
         self._process = os.getpid()
         hello = self._read()
         hello["directory"] = Path(hello["directory"])
+        vars(conventions).update(hello.pop("conventions"))
         super().__init__(**hello)
         self._start_watchdog()
         # Whether this process only runs for `windlass describe`.

@@ -10,7 +10,7 @@ from ._variables import Variables
 
 def match(replica: Replica, study: Sequence[str]) -> dict[str, str]:
     """Returns `Replica.study_names`, given the study's variables. It is empty if the models differ."""
-    own = Variables(replica, "updates", is_released_format=False).names
+    own = Variables(replica, "updates").names
     own_prefix, prefix = _wrapper_prefixes(own, study)
     ordered = [own_prefix + name.removeprefix(prefix) for name in study]
     if sorted(ordered) != sorted(own):

@@ -7,6 +7,7 @@ import numpy as np
 
 from .._errors import refused
 from . import _tree
+from ._conventions import conventions
 from ._layout import Flat, FlatLayout, flatten
 from ._replica import Kind, Named, Replica
 
@@ -17,17 +18,18 @@ FROZEN_MAX = 50_000_000
 class Variables:
     """The part of a model that the servers store as float32."""
 
-    def __init__(self, replica: Replica, share: str, is_released_format: bool) -> None:
+    def __init__(self, replica: Replica, share: str) -> None:
         kinds, arrays = replica.kinds(), replica.outline()
         kinds = {name: kinds[name] for name in (*replica.study_names, *kinds) if name in kinds}
         frozen = [name for name, kind in kinds.items() if kind is Kind.FROZEN]
         # These are neither variables nor part of the saved state. Every worker loads them by itself.
-        self.omitted = set(frozen) if is_released_format else large_frozen(replica)
+        self.omitted = set(frozen) if conventions.omits_all_frozen else large_frozen(replica)
         skipped = set(frozen) if share == "gradients" else self.omitted
         self.names = [
             name
             for name, kind in kinds.items()
-            if kind is not Kind.EXACT and name not in skipped and (arrays[name].size or is_released_format)
+            if kind is not Kind.EXACT and name not in skipped
+            if arrays[name].size or conventions.stores_empty_tensors
         ]
         if not self.names:
             raise refused("there are no parameters to train", hint="pass at least one floating-point tensor")

@@ -32,9 +32,7 @@ def choose(
     Raises:
         Refused: If the requested strategy, or that of a run that resumes, or `--overlap` is impossible.
     """
-    if launcher.is_released_format:
-        average_obstacle = "the run began with another strategy"
-    elif launcher.averaging_obstacle is not None:
+    if launcher.averaging_obstacle is not None:
         average_obstacle = f"the run uses {launcher.averaging_obstacle}"
     if launcher.takes_local_steps or launcher.is_federated:
         flag = "--sync-every" if launcher.takes_local_steps else f"--mode {launcher.mode}"

@@ -26,7 +26,7 @@ class LateValidation(Strategy):
     """A strategy that validates the launcher's files in place of the first global model, and exits."""
 
     def __init__(self, link: Launcher, replica: Replica) -> None:
-        variables = Variables(replica, "updates", is_released_format=False)
+        variables = Variables(replica, "updates")
         # There is no server, so the script is in the state of one that has left its run.
         connection = Connection(link, cast(Client, None), variables, "updates", None)
         connection.has_left = True

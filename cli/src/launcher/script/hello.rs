@@ -20,12 +20,11 @@ pub(super) struct Hello {
     pub(super) rank: u32,
     pub(super) size: u32,
     pub(super) seed: u64,
-    /// Whether the run began before plan format 4.
-    is_released_format: bool,
+    conventions: Conventions,
     mode: String,
     /// The strategy, if the run already has a plan with one.
     share: Option<ShareStrategy>,
-    /// The flag that rules out averaging gradients, if there is one.
+    /// The setting that rules out averaging gradients, if there is one.
     averaging_obstacle: Option<&'static str>,
     partition: String,
     /// The number of data partitions: one for each worker that may join.
@@ -97,6 +96,26 @@ pub(super) struct Hello {
     all_gpus: Option<String>,
 }
 
+/// The rules that a run retains from the version that began it. python/windlass/_state/_conventions.py explains them.
+#[derive(Clone, Debug, Default, Serialize)]
+struct Conventions {
+    omits_all_frozen: bool,
+    stores_empty_tensors: bool,
+    trains_integers: bool,
+    retains_compiled_prefix: bool,
+    has_fewer_server_optimizers: bool,
+}
+
+impl Conventions {
+    const BEFORE_FORMAT_4: Self = Self {
+        omits_all_frozen: true,
+        stores_empty_tensors: true,
+        trains_integers: true,
+        retains_compiled_prefix: true,
+        has_fewer_server_optimizers: true,
+    };
+}
+
 impl Hello {
     /// The message for worker 0.
     pub(super) fn new(plan: &Plan, run: &Path, options: &ScriptOptions) -> Self {
@@ -107,14 +126,18 @@ impl Hello {
         // A site that sends its parameters is only being described, by the organizer.
         let has_private_data = options.is_site && !options.sends_parameters
             || options.node.is_some() && plan.is_federation() && plan.clients.partition == Partition::Own;
+        let (conventions, averaging_obstacle) = match plan.format {
+            ..4 => (Conventions::BEFORE_FORMAT_4, Some("the strategy that it began with")),
+            _ => (Conventions::default(), plan.averaging_obstacle()),
+        };
         let hello = Self {
             rank: 0,
             size: plan.cluster.workers,
             seed: plan.seed,
-            is_released_format: plan.format < 4,
+            conventions,
             mode: ModeName::of(&plan.mode).to_string(),
             share: plan.training.share,
-            averaging_obstacle: plan.averaging_obstacle(),
+            averaging_obstacle,
             partition: plan.clients.partition.to_string(),
             clients: plan.cluster.workers_max(),
             is_site: false,

@@ -102,7 +102,7 @@ class LocalTrainer(Trainer):
             )
         initial = identity_of(models) if link.rank == 0 else None
         replica = DdpReplica(models, link.client.parameters_min())
-        variables = Variables(replica, "updates", is_released_format=False)
+        variables = Variables(replica, "updates")
         frozen = set(replica.names_of(Kind.FROZEN))
         declared = [(n, shape, n in variables.statistics, n in frozen) for n, shape in variables.declared]
         link.define_model(declared, f"starting to train a model with {variables.layout.size} parameters")

@@ -17,6 +17,7 @@ from ..._runtime._island import Island
 from ..._runtime._launcher import launcher, processes_per_worker, rank, socket_directory
 from ..._runtime._torchrun import is_inside_torchrun
 from ..._state import _random
+from ..._state._conventions import conventions
 from .. import _patches, _privacy, _registry
 from .._compat import COMPILED_PREFIX
 from .._islands import _group
@@ -37,13 +38,11 @@ def begin(request: Request) -> tuple[IslandTraining, IslandLoader | None]:
     is_first = _island.current is None
     island = _island.current = _island.current or _connect(request)
     link: Any = launcher() if island.is_leader else None
-    is_released_format = island.run_on_leader("joining the run", lambda: link.is_released_format)
+    vars(conventions).update(island.run_on_leader("joining the run", lambda: vars(conventions)))
     # Under `-- torchrun`, names keep DDP's prefix, and the leader evaluates alone, as in earlier releases.
     is_launched = processes_per_worker() is not None or _group.is_implied and not is_inside_torchrun()
     models = list(map(_without_ddp, request.models)) if is_launched else request.models
-    replica = IslandReplica(
-        island, models, request.optimizers, request.buffers, request.schedulers, is_released_format
-    )
+    replica = IslandReplica(island, models, request.optimizers, request.buffers, request.schedulers)
     shapes = [(name, like.shape) for name, like in replica.outline().items()]
     island.combine("comparing models", shapes, _check_equal)
     replica.copy_from_leader()

@@ -36,9 +36,7 @@ class Joined(TorchDriver):
             return loader
         link = launcher()
         assert link is not None
-        replica = TorchReplica(
-            request.models, request.optimizers, request.buffers, request.schedulers, link.is_released_format
-        )
+        replica = TorchReplica(request.models, request.optimizers, request.buffers, request.schedulers)
         loader = _partitioned(request, link.is_federated)
         self._training = start(request, link, replica, loader)
         if loader is not None:

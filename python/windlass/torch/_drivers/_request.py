@@ -137,9 +137,7 @@ def _start(
     loader: PartitionedLoader | None,
     is_private: bool,
 ) -> Training:
-    optimizer, gradients_obstacle = server_equivalent(
-        request.optimizers, replica.parameters(), link.is_released_format
-    )
+    optimizer, gradients_obstacle = server_equivalent(request.optimizers, replica.parameters())
     average_obstacle = "overlap=True sends gradients to the servers' optimizer" if request.overlap else None
     if is_island():
         gradients_obstacle = "the worker consists of several processes"

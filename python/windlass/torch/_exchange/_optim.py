@@ -7,6 +7,7 @@ import torch
 
 from ..._errors import refused
 from ..._runtime._connection import ServerOptimizer
+from ..._state._conventions import conventions
 from ..._strategies.choice import use_updates
 
 # For each class: the server optimizer's name, a map from its hyperparameters to PyTorch's names for them, and
@@ -35,15 +36,13 @@ _PER_GROUP_KEYS = ("lr", "weight_decay")
 
 
 def server_equivalent(
-    optimizers: list[torch.optim.Optimizer],
-    parameters: dict[str, torch.Tensor],
-    is_released_format: bool = False,
+    optimizers: list[torch.optim.Optimizer], parameters: dict[str, torch.Tensor]
 ) -> tuple[ServerOptimizer | None, str | None]:
     """Returns the server optimizer that takes the same steps, or else the reason why there is none."""
     if len(optimizers) > 1:
         return None, "the servers run only one optimizer"
     optimizer = optimizers[0]
-    if not _is_supported(optimizer) or is_released_format and not _was_supported_in_format_3(optimizer):
+    if not _is_supported(optimizer):
         return None, f"the servers cannot run {type(optimizer).__name__} with these settings"
     first, (name, torch_names, _) = optimizer.param_groups[0], _SUPPORTED[type(optimizer)]
     settings = {setting: first[key] for setting, key in torch_names.items()}
@@ -70,6 +69,8 @@ def _is_supported(optimizer: torch.optim.Optimizer) -> bool:
         return False
     # Adagrad has state from its construction on.
     if any(float(state.get("step", 1)) for state in optimizer.state.values()):
+        return False
+    if conventions.has_fewer_server_optimizers and not _was_supported_in_format_3(optimizer):
         return False
     required = {**_SUPPORTED[type(optimizer)][2], "maximize": False}
     shared = [key for key in optimizer.defaults if key not in _PER_GROUP_KEYS]

@@ -12,6 +12,7 @@ from torch import nn
 
 from ..._errors import refused, warn
 from ..._state import _own_generators, _tree
+from ..._state._conventions import conventions
 from ..._state._devices import is_dtensor
 from ..._state._replica import HostBytes, Kind, Named, Replica
 from ..._state._tables import Tables
@@ -39,10 +40,8 @@ class TorchReplica(Replica):
         optimizers: Sequence[torch.optim.Optimizer],
         buffers: str = "mean",
         schedulers: Sequence[Any] = (),
-        is_released_format: bool = False,
     ) -> None:
         self.modules, self._averages_buffers = list(modules), buffers == "mean"
-        self._strips_names = not is_released_format
         self._extra: dict[str, torch.Tensor] = {}
         known = {id(parameter) for parameter in self.parameters().values()}
         others = {id(p): p for o in optimizers for p in _registry.parameters_of(o) if id(p) not in known}
@@ -82,11 +81,12 @@ class TorchReplica(Replica):
         self._sample: list[tuple[torch.Tensor, torch.Tensor]] = []
 
     def _named(self, method: str, **options: Any) -> Iterator[tuple[str, Any]]:
+        stripped = "" if conventions.retains_compiled_prefix else COMPILED_PREFIX
         for index, module in enumerate(self.modules):
             prefix = f"{index}." if len(self.modules) > 1 else ""
             found = getattr(module, method)(**options)
             for name, value in found.items() if isinstance(found, Mapping) else found:
-                yield prefix + (name.replace(COMPILED_PREFIX, "") if self._strips_names else name), value
+                yield prefix + name.replace(stripped, ""), value
 
     def parameters(self) -> dict[str, torch.Tensor]:
         """Returns each parameter once, also if it is tied."""
