@@ -508,6 +508,14 @@ impl BlockingClient {
         self.driver.drive(inner.client.log(metrics))
     }
 
+    /// The step under which [`log`](Self::log) would record metrics now.
+    ///
+    /// # Errors
+    /// If an earlier call was interrupted, or the process has forked.
+    pub fn completed_steps(&mut self) -> Result<u64, ClientError> {
+        Ok(reclaim_client(&mut self.slot, &self.driver)?.client.completed_steps().0)
+    }
+
     /// The blocking version of [`Client::leave`].
     ///
     /// # Errors

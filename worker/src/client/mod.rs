@@ -558,9 +558,13 @@ impl Client {
             self.attached_metrics.splice(..0, metrics.iter().cloned());
             self.attached_metrics.truncate(wire::METRICS_MAX);
         }
-        let sent =
-            self.session.notify(Body::Metrics { step: self.core.step().max(self.world.step), metrics }).await;
+        let sent = self.session.notify(Body::Metrics { step: self.completed_steps(), metrics }).await;
         self.ignore_if_site_can_rejoin(sent)
+    }
+
+    /// The run's steps or rounds that this worker knows to be complete, whether it pushes or averages.
+    fn completed_steps(&self) -> Step {
+        self.core.step().max(self.world.step)
     }
 
     /// Ends the run for all workers, with a reason. In a [federation](Plan::is_federation), only this worker
