@@ -34,6 +34,23 @@ def test_a_seed_has_the_same_effect_before_and_after_the_import(workspace, seedi
     assert draw(workspace, source.format(*lines)) == draw(workspace, source.format(*reversed(lines)))
 
 
+# Importing Keras and JAX has this effect.
+LIBRARY_DRAWS = "import random, numpy as np; {}; random.randbytes({}); np.random.rand(9)"
+NEXT_DRAWS = "; print(random.random(), np.random.rand())"
+
+
+@pytest.mark.parametrize("count", [4, 200_000])
+def test_draws_before_the_import_are_not_taken_for_a_seed(workspace, count):
+    source = LIBRARY_DRAWS.format("pass", count) + "; import windlass" + NEXT_DRAWS
+    assert draw(workspace, source) == draw(workspace, "import random, numpy as np, windlass" + NEXT_DRAWS)
+
+
+@pytest.mark.parametrize("count", [4, 200_000])
+def test_draws_before_the_import_do_not_hide_a_seed(workspace, count):
+    source = LIBRARY_DRAWS.format("random.seed(3); np.random.seed(3)", count)
+    assert draw(workspace, source + "; import windlass" + NEXT_DRAWS) == draw(workspace, source + NEXT_DRAWS)
+
+
 @requires("torch")
 @pytest.mark.ci
 def test_pytorch_gets_the_same_seed_before_and_after_the_import(workspace):

@@ -26,6 +26,8 @@ _SEED_VARIABLE = "WINDLASS_SEED"
 _UNDRAWN = 1 << 31
 # A generator that has drawn this many times 624 numbers is taken to have a seed of its own.
 _KEYS_MAX = 2000
+# A seed of `random` is found again after up to this many times 624 draws, which takes about 10 ms.
+_EARLIER_KEYS_MAX = 100
 _GENERATORS = frozenset(["python", "numpy", "torch"])
 
 _secret: set[str] = set()
@@ -47,17 +49,48 @@ def has_run_seed() -> bool:
 def seed_unseeded_builtins() -> None:
     """Gives NumPy and `random` the run's seed, unless the script has chosen one before importing Windlass."""
     global _unseeded_python_key
-    numpy_state: Any = np.random.get_state()
-    if (is_numpy_unseeded := numpy_state[1][0] == _UNDRAWN) and has_run_seed():
+    if has_run_seed() and _is_numpy_unseeded():
         # This generator has a `seed_seq` until the script calls `np.random.seed`.
         np.random.set_bit_generator(np.random.MT19937())
         _seed(_common_seed(), ["numpy"])
-    words = np.array(random.getstate()[1][:-1], np.uint32)
-    # Once `random` has drawn, its state no longer reveals its seed, so it follows the other two.
-    if _has_long_seed(words) if words[0] == _UNDRAWN else is_numpy_unseeded and not is_torch_seeded():
+    if _is_python_unseeded():
         if has_run_seed():
             _seed(_common_seed(), ["python"])
         _unseeded_python_key = random.getstate()[1][:-1]
+
+
+def _is_numpy_unseeded() -> bool:
+    """Libraries such as JAX draw numbers when they are imported, which must not look like a seed."""
+    generator: Any = np.random.get_bit_generator()
+    if not isinstance(generator, np.random.MT19937):
+        return False
+    key, sequence = generator.state["state"]["key"], cast(Any, generator.seed_seq)
+    if sequence is None:
+        return bool(key[0] == _UNDRAWN)
+    # NumPy takes 128 bits from the operating system.
+    is_random = isinstance(sequence.entropy, int) and sequence.entropy >= 1 << 64
+    return is_random and _leads_to(np.random.MT19937(sequence).state["state"]["key"], key)
+
+
+def _is_python_unseeded() -> bool:
+    """Keras draws from `random` when it is imported, so this looks for a seed in the earlier states too."""
+    words = np.array(random.getstate()[1][:-1], np.uint32)
+    for _ in range(1 if words[0] == _UNDRAWN else _EARLIER_KEYS_MAX):
+        if not _has_long_seed(words):
+            return False
+        words = _previous_key(words)
+    return True
+
+
+def _previous_key(key: NDArray[np.uint32]) -> NDArray[np.uint32]:
+    """Undoes the twist with which a Mersenne Twister makes its next 624 numbers."""
+    words = np.concatenate([np.zeros_like(key), key])
+    # Word n + 624 comes from word n + 397, the top bit of word n, and the other bits of word n + 1.
+    for start, end in (400, 624), (200, 400), (0, 200):
+        mixed = words[start + 623 : end + 624] ^ words[start + 396 : end + 397]
+        joined = (mixed ^ (mixed >> 31) * np.uint32(0x9908B0DF)) << 1 | mixed >> 31
+        words[start:end] = joined[1:] & 0x80000000 | joined[:-1] & 0x7FFFFFFF
+    return words[:624]
 
 
 def _has_long_seed(words: NDArray[np.uint32]) -> bool:
@@ -69,7 +102,8 @@ def _has_long_seed(words: NDArray[np.uint32]) -> bool:
     def mix(previous: NDArray[np.uint32], factor: int) -> Any:
         return (previous ^ (previous >> 30)) * np.uint32(factor)
 
-    initial: Any = np.random.RandomState(19650218).get_state()
+    _numpy_seeder.seed(19650218)
+    initial: Any = _numpy_seeder.get_state()
     halfway = (words[3:] + np.arange(3, len(words), dtype=np.uint32)) ^ mix(words[2:-1], 1566083941)
     repeated_seed = halfway[1:] - (initial[1][4:] ^ mix(halfway[:-1], 1664525))
     return len(set(repeated_seed.tolist())) > len(words) // 2
