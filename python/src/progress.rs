@@ -56,6 +56,25 @@ impl Client {
         self.call(py, |joined| joined.client.reach(Milestone::Ready { model }))
     }
 
+    /// Records the result of a trainer's validation.
+    fn report_validated(
+        &self,
+        py: Python<'_>,
+        metrics: Vec<(String, Option<f64>)>,
+        examples: u64,
+        pooled: bool,
+    ) -> PyResult<()> {
+        self.call(py, |joined| {
+            let step = joined.client.completed_steps()?;
+            joined.client.reach(Milestone::Validated { step, examples, pooled, metrics })
+        })
+    }
+
+    /// Records that the workers train on the same batches.
+    fn report_identical_batches(&self, py: Python<'_>) -> PyResult<()> {
+        self.call(py, |joined| joined.client.reach(Milestone::IdenticalBatches))
+    }
+
     /// Records that this worker has the final parameters.
     fn report_finished(
         &self,
