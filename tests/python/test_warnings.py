@@ -181,6 +181,16 @@ def test_pytorch(workspace, case):
 
 @requires("torch")
 @pytest.mark.parametrize("mode", ["sync", "async"])
+def test_identical_batches_are_recorded_even_if_the_warning_is_silenced(workspace, mode, monkeypatch):
+    monkeypatch.setenv("WINDLASS_IGNORE_WARNINGS", "identical-batches")
+    body = DROPOUT * (mode == "async") + "join()\ntrain(loader)"
+    assert "identical" not in workspace.train(TORCH.format(body=body), f"--workers 2 --mode {mode}").stderr
+    workers = [e["worker"] for e in workspace.events("milestone") if e["reached"] == "identical batches"]
+    assert workers and len(workers) == len(set(workers))
+
+
+@requires("torch")
+@pytest.mark.parametrize("mode", ["sync", "async"])
 def test_an_unchanged_script_gets_hints_that_it_can_follow(workspace, mode):
     body = DROPOUT + "train(loader.dataset.split(4))\noptimizer.state_dict()"
     python, script = workspace.write(TORCH.format(body=body))

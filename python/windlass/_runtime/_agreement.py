@@ -30,6 +30,7 @@ _WARNINGS_MAX = 4
 _BATCHES = 3
 # Marks a difference that is certain to give a wrong result, and fails the run.
 _ERROR = ""
+_IDENTICAL_BATCHES = "identical-batches"
 _ARGUMENTS = sys.argv[1:]
 
 NORMALIZE_HINT = (
@@ -121,7 +122,7 @@ class BatchRecorder:
 def identical_batches() -> Difference:
     """Returns the warning for workers whose inputs or gradients are equal."""
     return Difference(
-        "identical-batches",
+        _IDENTICAL_BATCHES,
         "the workers seem to train on the same batches, so they repeat each other's work",
         if_script_joins(
             "partition the data with windlass.shard(), or let windlass.torch.join() partition a loader, and "
@@ -150,8 +151,21 @@ def compare(link: Launcher) -> None:
     for name, problem, hint in found:
         if name == _ERROR:
             raise refused(problem, hint=hint)
-    for name, problem, hint in found[:_WARNINGS_MAX]:
-        warn(name, problem, hint=hint)
+    for difference in found[:_WARNINGS_MAX]:
+        show(link, Difference(*difference))
+
+
+@functools.cache
+def show(link: Launcher, difference: Difference) -> None:
+    """Gives a warning once. Reports learn about identical batches even if the user has silenced it."""
+    warn(difference.name, difference.problem, hint=difference.hint)
+    if difference.name == _IDENTICAL_BATCHES and link.client is not None:
+        try:
+            link.client.report_identical_batches()
+        except RolledBack:
+            link.restart()
+        except RunEnded:
+            pass  # The next call rejoins, or reports the end.
 
 
 def _describe_node(link: Launcher) -> dict[str, Any]:

@@ -144,8 +144,7 @@ class Average(Strategy):
             drift.check(self.peers.gather(self._fingerprint, "comparing models"))
         self._fingerprint = None
         if len(headers) > 1 and first_gradients[0] and len(set(first_gradients)) == 1:
-            name, problem, hint = _agreement.identical_batches()
-            warn(name, problem, hint=hint)
+            _agreement.show(self.launcher, _agreement.identical_batches())
         if any(has_loaded) and self._adopt_loaded_weights():
             warn(
                 "different-weights",
