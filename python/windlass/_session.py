@@ -32,6 +32,7 @@ from ._strategies import (
 )
 from ._strategies.base import STATE_DICT_FILE
 from ._strategies.checkpoint import FINAL_STATE_FILE
+from ._strategies.milestones import Validation
 from ._windlass import Refused, RunEnded, WindlassError
 
 _STRATEGIES: dict[str, type[Strategy]] = {"average": Average, "updates": Updates, "gradients": Gradients}
@@ -60,6 +61,12 @@ class Driver:
             # The script evaluates its final model. If the run has ended meanwhile, that is no error.
             with contextlib.suppress(RunEnded):
                 strategy.log(metrics)
+
+    def log_validation(self, validation: Validation) -> None:
+        """Reports the result of a trainer's validation."""
+        if (strategy := session.latest) is not None:
+            strategy.replica.wait_for_steps()
+            strategy.log_validation(validation)
 
     def deactivate(self) -> None:
         """Called before another driver takes over."""

@@ -114,8 +114,7 @@ class Average(Strategy):
         """Exchanges the remaining gradients, and returns the notes of the workers with weight."""
         result = self.client.finish_reduce(gradients, self._header(gradients, self._weight, settings) + note)
         deferred, self._deferred_metrics = self._deferred_metrics, None
-        if deferred:
-            self.log(deferred)
+        self._log_deferred(deferred)
         return self._receive(*result)
 
     def _header(self, gradients: Sequence[Flat], weight: float, settings: bytes) -> bytes:

@@ -20,7 +20,7 @@ from .._state._replica import Kind, Loss, Replica
 from .._state._stopped import StoppedModel
 from .._state._table import Step
 from .._state._variables import large_frozen
-from .milestones import Milestones
+from .milestones import Milestones, Validation
 
 # The complete final model, which the launcher puts in place of the servers' variables.
 STATE_DICT_FILE = "state_dict.safetensors"
@@ -66,6 +66,7 @@ class Strategy(abc.ABC):
         self.has_overlapped = False
         # Metrics that are held back during such an exchange. None at all other times.
         self._deferred_metrics: dict[str, float] | None = None
+        self._deferred_validations: list[Validation] = []
         # The result of a training that has ended before the script. The script's further steps are undone.
         self._stopped_at: StoppedModel | None = None
         self._large_base = replica.checksums(sorted(large_frozen(replica)))
@@ -261,6 +262,21 @@ class Strategy(abc.ABC):
             self._deferred_metrics |= metrics
         elif not self.is_over and self.progress.target is None:
             self.client.log(metrics)
+
+    def log_validation(self, validation: Validation) -> None:
+        """Like `log`, for the result of a trainer's validation."""
+        if self._deferred_metrics is not None:
+            self._deferred_validations.append(validation)
+        elif not self.is_over and self.progress.target is None:
+            self.client.report_validated(*validation)
+
+    def _log_deferred(self, metrics: dict[str, float] | None) -> None:
+        """Reports what was held back during an exchange that has ended."""
+        if metrics:
+            self.log(metrics)
+        validations, self._deferred_validations = self._deferred_validations, []
+        for validation in validations:
+            self.log_validation(validation)
 
     def finish(self) -> None:
         """Waits for all workers, and gives the replica the final tensors. Further calls do nothing."""

@@ -107,8 +107,7 @@ class Gradients(Pushing):
         self._push(pieces, self._counted(examples), loss, lr)
         self.load_pulled()
         self._stop_if_asked()
-        if deferred:
-            self.log(deferred)
+        self._log_deferred(deferred)
 
     def _push_in_background(self, pieces: list[Flat], examples: int, loss: Loss | None, lr: float) -> None:
         """The next step uses the reply to the previous push, as in Downpour SGD (Dean et al., 2012)."""

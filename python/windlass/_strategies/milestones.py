@@ -1,10 +1,19 @@
 """Tells the coordinator when a script's training begins and ends, and which weights it begins with."""
 
 from collections.abc import Callable
+from typing import NamedTuple
 
 from .._runtime._connection import Connection
 from .._state._replica import Identity, Replica
 from .store import CoordinatorStore
+
+
+class Validation(NamedTuple):
+    """The result of a trainer's validation, as in common/src/records/milestone.rs."""
+
+    metrics: list[tuple[str, float | None]]
+    examples: int
+    is_pooled: bool
 
 
 class Milestones:

@@ -148,8 +148,7 @@ class Pushing(Finishing):
         if push is not None:
             deferred, self._deferred_metrics = self._deferred_metrics, None
             self._record_step(push.wait())
-            if deferred:
-                self.log(deferred)
+            self._log_deferred(deferred)
         return push is not None
 
     def log(self, metrics: dict[str, float]) -> None:

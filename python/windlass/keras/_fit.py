@@ -20,6 +20,7 @@ from .._strategies import Average, choose
 from . import _backends, _callbacks, _data, _internals, _metrics, _preprocessing, _validation
 from ._internals import replaced
 from ._loss import check_loss
+from ._pooling import Pooling
 from ._replica import KerasReplica
 
 
@@ -104,6 +105,11 @@ class _First(keras.callbacks.Callback):  # type: ignore[misc]
     def on_train_batch_end(self, batch: int, logs: Any = None) -> None:
         self._last.fit.end_step(logs or {})
 
+    def on_test_begin(self, logs: Any = None) -> None:
+        # The script may pass the same callbacks to `evaluate`.
+        if hasattr(self._last, "fit"):
+            self._last.fit.pooling.before_validation()
+
     def on_epoch_end(self, epoch: int, logs: Any = None) -> None:
         self._last.fit.average_logs(logs)
 
@@ -118,6 +124,7 @@ class _Fit:
         self._model, self._callbacks = fit["self"], callbacks
         self._source = _data.Source(fit["epoch_iterator"])
         self._join(options, fit)
+        self.pooling = Pooling(self._strategy, self._replica, fit)
         # The examples and the logs of the epoch so far, and whether a callback has asked to stop.
         self._state = self._replica.epoch_state
         self._state.update(examples=0, logs={}, stops=False)
@@ -297,9 +304,8 @@ class _Fit:
             self._state["stops"], self._model.stop_training = True, False
 
     def average_logs(self, logs: dict[str, Any]) -> None:
-        # Outside sync, the average can include what other workers got in earlier epochs.
-        _validation.log(logs)
-        _metrics.average_logs(self._strategy, self._model, logs, self._state["examples"])
+        _metrics.average_training(self._strategy, logs, self._state["examples"])
+        self.pooling.pool(logs)
         self._trained_digest = self._digest()
 
     def end_epoch(self) -> None:

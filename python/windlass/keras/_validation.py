@@ -28,18 +28,27 @@ def evaluate(replica: KerasReplica, fit: Mapping[str, Any]) -> tuple[dict[str, f
         verbose=0,
         return_dict=True,
     )
-    # A custom `test_step` may not count its examples.
-    rows = (getattr(fit["val_x"], "shape", None) or [1])[0]
-    examples = int(model._loss_tracker and to_numpy(model._loss_tracker.count) or rows)
+    examples = counted(model) or rows(fit)
     model.reset_metrics()
     replica.assign(variables, saved)
     return _with_common_names(logs), examples
 
 
-def log(logs: Mapping[str, Any]) -> None:
-    """Logs the validation metrics among those of an epoch."""
-    own = {name.removeprefix("val_"): value for name, value in logs.items() if name.startswith("val_")}
-    log_validation({f"val_{name}": value for name, value in (own | _with_common_names(own)).items()})
+def counted(model: Any) -> int:
+    """Returns the examples of the latest evaluation, or 0 if a custom `test_step` has not counted them."""
+    return int(to_numpy(model._loss_tracker.count)) if model._loss_tracker else 0
+
+
+def rows(fit: Mapping[str, Any]) -> int:
+    """Returns the length of the validation data if that is an array, and otherwise 1."""
+    return int((getattr(fit.get("val_x"), "shape", None) or [1])[0] or 1)
+
+
+def log(logs: Mapping[str, Any], examples: int, is_pooled: bool) -> None:
+    """Reports the validation metrics of an epoch."""
+    own = {name.removeprefix("val_"): value for name, value in logs.items()}
+    named = {f"val_{name}": value for name, value in (own | _with_common_names(own)).items()}
+    log_validation(named, examples, is_pooled)
 
 
 def _with_common_names(logs: Mapping[str, Any]) -> dict[str, float]:

@@ -18,6 +18,7 @@ from ..._runtime._launcher import Launcher
 from ..._state import _model_file, _random
 from ..._state._replica import Replica
 from ..._strategies.base import STATE_DICT_FILE
+from ..._strategies.milestones import Validation
 from ..._windlass import WindlassError
 from .. import _compat
 from .._observer import TorchDriver
@@ -54,6 +55,9 @@ class Rank(TorchDriver, abc.ABC):
 
     def log(self, metrics: dict[str, float]) -> None:
         restarting(self.link.client, self.link.launcher).log(metrics)
+
+    def log_validation(self, validation: Validation) -> None:
+        restarting(self.link.client, self.link.launcher).report_validated(*validation)
 
     def leave_at_exit(self) -> None:
         """Arranges for `leave`, even if the script ends with `os._exit(0)` to skip a slow shutdown."""

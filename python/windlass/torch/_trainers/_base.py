@@ -8,6 +8,8 @@ from numbers import Real
 from typing import Any
 
 from ..._errors import warn
+from ..._runtime import _partition
+from ..._session import session
 from ..._validation_log import METRICS_MAX, NAME_BYTES_MAX
 from .._islands._training import IslandTraining
 
@@ -42,6 +44,11 @@ class TrainerAdapter(abc.ABC):
 
         The trainer's callbacks and logs do not notice, so its early stopping and checkpoints are unaffected.
         """
+
+
+def may_have_own_data() -> bool:
+    """Whether the script may have partitioned its validation data among workers that share no trainer."""
+    return not session.driver.is_rank and any(own < total for total, own in _partition.shards)
 
 
 def study_metrics(logged: Mapping[str, Any]) -> dict[str, float]:

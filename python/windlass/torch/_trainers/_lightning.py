@@ -8,21 +8,24 @@
 import copy
 import os
 import sys
+import weakref
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from types import ModuleType
 from typing import Any
 
-from ..._errors import note
+from ..._errors import diagnostic, note
+from ..._runtime import _island
 from ..._runtime._imports import after_import
 from ..._runtime._launcher import launcher
 from ..._runtime._torchrun import is_inside_torchrun
-from ..._validation_log import log_validation
+from ..._session import session
+from ..._validation_log import is_usual_mean, log_validation
 from .._islands import _group
 from .._islands._training import IslandTraining
 from .._patches import Function, Patch
 from .._steps import examples_in
-from ._base import TrainerAdapter, replaced, study_metrics
+from ._base import TrainerAdapter, may_have_own_data, replaced, study_metrics
 
 
 class LightningAdapter(TrainerAdapter):
@@ -67,13 +70,8 @@ class LightningAdapter(TrainerAdapter):
         return bool(self.trainer.enable_validation)
 
     def validate(self) -> tuple[dict[str, float], int]:
-        # Without `sync_dist=True`, each process has logged the metrics of its own examples.
-        parts = [part for part in _group.all_objects(self._validate_own_part()) if part[1]]
-        means = {}
-        for name in dict.fromkeys(name for metrics, _ in parts for name in metrics):
-            found = [(metrics[name], count) for metrics, count in parts if name in metrics]
-            means[name] = sum(value * count for value, count in found) / sum(count for _, count in found)
-        return study_metrics(means), sum(count for _, count in parts)
+        means, examples = _over_processes(*self._validate_own_part())
+        return study_metrics(means), examples
 
     def _validate_own_part(self) -> tuple[dict[str, float], int]:
         trainer, counts = self.trainer, list[int]()
@@ -100,23 +98,101 @@ class LightningAdapter(TrainerAdapter):
             return {name: float(value) for name, value in trainer.callback_metrics.items()}, sum(counts)
 
 
+def _over_processes(own: dict[str, float], examples: int) -> tuple[dict[str, float], int]:
+    """Without `sync_dist=True`, each process of a worker has logged the metrics of its own examples."""
+    parts = [part for part in _group.all_objects((own, examples)) if part[1]]
+    means = {}
+    for name in dict.fromkeys(name for metrics, _ in parts for name in metrics):
+        found = [(metrics[name], count) for metrics, count in parts if name in metrics]
+        means[name] = sum(value * count for value, count in found) / sum(count for _, count in found)
+    return means, sum(count for _, count in parts)
+
+
 def install() -> None:
-    """Logs the results of every validation, and fits each trainer to the workers of a comparison."""
+    """Reports every evaluation of the validation data, and fits each trainer to a comparison's workers."""
 
     def patch(module: ModuleType) -> None:
         Patch(module.Trainer, "__init__").install(_create_trainer)
         # A callback would see these metrics only mixed with those of training.
         if hasattr(connector := getattr(module, "_LoggerConnector", None), "log_eval_end_metrics"):
-            Patch(connector, "log_eval_end_metrics").install(_log_results)
+            evaluations = _Evaluations()
+            Patch(connector, "on_batch_start").install(evaluations.on_batch_start)
+            Patch(connector, "log_eval_end_metrics").install(evaluations.on_end)
 
     for name in LightningAdapter.modules:
         after_import(name, patch)
 
 
-def _log_results(log: Function, connector: Any, metrics: dict[str, Any], *args: Any, **kwargs: Any) -> Any:
-    if connector.trainer.validating:
-        log_validation({name.removesuffix("_epoch"): value for name, value in metrics.items()})
-    return log(connector, metrics, *args, **kwargs)
+class _Evaluations:
+    """An observer of all trainers. Only the validation data that a module was fitted with counts."""
+
+    def __init__(self) -> None:
+        # The examples of this process in the current evaluation.
+        self._examples = 0
+        # The module of the latest `fit`, its source of validation loaders, their datasets, and the examples.
+        self._fitted: tuple[Callable[[], Any], Callable[[], Any], list[Any], int] | None = None
+
+    def on_batch_start(self, start: Function, connector: Any, batch: Any, *args: Any, **kwargs: Any) -> Any:
+        if connector.trainer.validating:
+            with diagnostic():
+                self._examples += examples_in(batch)
+        return start(connector, batch, *args, **kwargs)
+
+    def on_end(self, log: Function, connector: Any, *args: Any, **kwargs: Any) -> Any:
+        examples, self._examples = self._examples, 0
+        if connector.trainer.validating:
+            self._report(connector.trainer, examples)
+        return log(connector, *args, **kwargs)
+
+    def _report(self, trainer: Any, examples: int) -> None:
+        metrics: dict[str, float] = {}
+        counts = is_synced = False
+        with diagnostic():
+            counts = self._is_validation_data(trainer, examples)
+            metrics, is_synced = _combinable_metrics(trainer)
+        if _island.current is not None and trainer.world_size > 1:
+            metrics, examples = _over_processes(metrics, examples)
+        elif is_synced:
+            examples *= trainer.world_size
+        if counts:
+            log_validation(
+                metrics, examples, is_synced if session.driver.is_rank else not may_have_own_data()
+            )
+
+    def _is_validation_data(self, trainer: Any, examples: int) -> bool:
+        loop, module = trainer._active_loop, trainer.lightning_module
+        source = loop._data_source.instance
+        datasets = [getattr(loader, "dataset", loader) for loader in loop._combined_loader.flattened]
+        if trainer.state.fn == "fit":
+            # A module or a data module creates its loaders, and maybe their datasets, for each call.
+            provider = weakref.ref(source) if hasattr(source, "val_dataloader") else lambda: None
+            self._fitted = weakref.ref(module), provider, datasets, examples
+        if self._fitted is None:
+            return False
+        fitted, provider, own, own_examples = self._fitted
+        # Loaders with different samplers can share one dataset.
+        is_same = list(map(id, own)) == list(map(id, datasets)) and examples == own_examples
+        return fitted() is module and (is_same or provider() is source)
+
+
+def _combinable_metrics(trainer: Any) -> tuple[dict[str, float], bool]:
+    """Returns the metrics for which a mean over all processes is right, and whether all have the same ones.
+
+    Unlike the loggers, the callbacks also get what the module has logged with `logger=False`.
+    """
+    metrics, are_all_synced, is_partitioned = {}, True, may_have_own_data()
+    for result in trainer._results.values():
+        name, _ = trainer._results._forked_name(result, on_step=False)
+        if result.has_reset or not result.meta.on_epoch or name not in trainer.callback_metrics:
+            continue
+        # A metric of TorchMetrics combines its own state.
+        syncs = result.meta.sync.should if result.is_tensor else result.value.sync_on_compute
+        is_synced = (syncs or trainer.world_size == 1) and not is_partitioned
+        is_mean = result.meta.is_mean_reduction if result.is_tensor else is_usual_mean(name)
+        if (is_synced or is_mean) and trainer.callback_metrics[name].numel() == 1:
+            metrics[name] = float(trainer.callback_metrics[name])
+            are_all_synced &= is_synced
+    return metrics, are_all_synced
 
 
 def _create_trainer(create: Function, trainer: Any, *args: Any, **kwargs: Any) -> None:

@@ -3,15 +3,18 @@
 import copy
 import sys
 import traceback
+import weakref
+from collections.abc import Iterator, Mapping
 from types import ModuleType
 from typing import Any
 
+from ..._errors import diagnostic
 from ..._runtime._imports import after_import
-from ..._validation_log import log_validation
+from ..._validation_log import is_usual_mean, log_validation
 from .._data._order import length_of
 from .._islands._training import IslandTraining
 from .._patches import Function, Patch
-from ._base import TrainerAdapter, replaced, study_metrics
+from ._base import TrainerAdapter, may_have_own_data, replaced, study_metrics
 
 _EVALUATING_METHODS = ("evaluate", "predict", "evaluation_loop")
 _TIMINGS = ("_runtime", "_per_second", "_preparation_time", "_compilation_time")
@@ -65,18 +68,60 @@ class TransformersAdapter(TrainerAdapter):
 
 
 def install() -> None:
-    """Logs the results of every evaluation."""
+    """Reports every evaluation of a trainer's validation data."""
 
     def patch(module: ModuleType) -> None:
-        Patch(module.CallbackHandler, "call_event").install(_call_event)
+        Patch(module.CallbackHandler, "call_event").install(_Evaluations().call_event)
 
     after_import("transformers.trainer_callback", patch)
 
 
-def _call_event(call: Function, handler: Any, event: str, *args: Any, **kwargs: Any) -> Any:
-    if event == "on_evaluate":
-        log_validation(_results(kwargs.get("metrics") or {}))
-    return call(handler, event, *args, **kwargs)
+class _Evaluations:
+    """An observer of all trainers. Only the `eval_dataset` that a model was trained with counts."""
+
+    def __init__(self) -> None:
+        # The model and the `eval_dataset` of the latest training, once that has ended.
+        self._trained: tuple[weakref.ref[Any], Any] | None = None
+
+    def call_event(self, call: Function, handler: Any, event: str, *args: Any, **kwargs: Any) -> Any:
+        if event in ("on_train_begin", "on_train_end", "on_evaluate"):
+            with diagnostic():
+                self._observe(handler, event, _results(kwargs.get("metrics") or {}))
+        return call(handler, event, *args, **kwargs)
+
+    def _observe(self, handler: Any, event: str, metrics: dict[str, Any]) -> None:
+        # A subclass may have an `evaluate` of its own, so only its variables tell which data it has read.
+        calls = list(_calls_of_trainer(handler))
+        if not calls or event == "on_train_begin":
+            self._trained = None
+            return
+        trainer, caller = calls[0]["self"], next((call for call in calls if "eval_dataset" in call), calls[0])
+        if event == "on_train_end":
+            self._trained = weakref.ref(trainer.model), trainer.eval_dataset
+            return
+        model, own = self._trained or (weakref.ref(trainer.model), trainer.eval_dataset)
+        given = caller.get("eval_dataset")
+        dataset = trainer.eval_dataset if given is None else given
+        dataset = trainer.eval_dataset[dataset] if isinstance(dataset, str) else dataset
+        # The metrics of one of several datasets count only under the name of that one.
+        named = {f"eval_{key}_": part for key, part in own.items()} if isinstance(own, dict) else {"": own}
+        prefixes = tuple(prefix for prefix, part in named.items() if part is dataset)
+        if model() is not trainer.model or not prefixes:
+            return
+        # A trainer gathers the predictions of all its processes.
+        is_pooled = not may_have_own_data()
+        exact = {
+            n: v for n, v in metrics.items() if n.startswith(prefixes) and (is_pooled or is_usual_mean(n))
+        }
+        examples = getattr(caller.get("output"), "num_samples", None) or length_of(dataset) or 1
+        log_validation(exact, examples, is_pooled)
+
+
+def _calls_of_trainer(handler: Any) -> Iterator[Mapping[str, Any]]:
+    """Yields the variables of the running methods of the trainer that has this callback handler."""
+    for frame, _ in traceback.walk_stack(None):
+        if getattr(frame.f_locals.get("self"), "callback_handler", None) is handler:
+            yield frame.f_locals
 
 
 def _results(logged: dict[str, Any]) -> dict[str, Any]:
