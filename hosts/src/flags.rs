@@ -19,13 +19,13 @@ pub struct HostFlags {
     pub hosts: Vec<HostSpec>,
     /// Read the hosts from a file with one `HOST [slots=N] [address=ADDRESS]` per line
     #[arg(long, value_name = "FILE")]
-    pub hostfile: Option<PathBuf>,
+    pub(crate) hostfile: Option<PathBuf>,
     /// Shell command that runs first on each host, such as 'source venv/bin/activate'
     #[arg(long, value_name = "COMMAND", requires = "some_hosts")]
-    pub remote_setup: Option<String>,
+    pub(crate) remote_setup: Option<String>,
     /// Run in this directory of each host, and copy nothing to it
     #[arg(long, value_name = "DIR", requires = "some_hosts")]
-    pub remote_dir: Option<PathBuf>,
+    pub(crate) remote_dir: Option<PathBuf>,
     /// Set a variable on the hosts, by default to its value here; can be repeated
     #[arg(long, value_name = "NAME[=VALUE]", requires = "some_hosts")]
     pub env: Vec<String>,
@@ -33,7 +33,7 @@ pub struct HostFlags {
     ///
     /// A host that lacks this build gets it once. By default, that is this installation.
     #[arg(long, value_name = "FILE", requires = "some_hosts")]
-    pub remote_wheel: Vec<PathBuf>,
+    pub(crate) remote_wheel: Vec<PathBuf>,
     /// The most megabytes of the working directory to copy to the hosts
     #[arg(
         long,
@@ -42,7 +42,7 @@ pub struct HostFlags {
         requires = "some_hosts",
         conflicts_with = "remote_dir"
     )]
-    pub copy_limit: u64,
+    pub(crate) copy_limit: u64,
     /// Keep the job running if this command ends or goes offline
     ///
     /// The same command then attaches again, shows the output and fetches the results.
@@ -84,7 +84,7 @@ pub struct HostSpec {
 
 impl HostSpec {
     /// Parses a line of a hostfile, without its comment.
-    pub fn of_line(line: &str) -> Result<Self, String> {
+    pub(crate) fn of_line(line: &str) -> Result<Self, String> {
         let mut words = line.split_whitespace();
         let mut host: Self = words.next().unwrap_or_default().parse()?;
         for word in words {

@@ -13,6 +13,8 @@
 //! the same as reconnecting after an outage. The other agents stop their processes when they lose the first
 //! one. The first agent stops the job when it loses the controller, unless the job is detached.
 
+#![allow(missing_docs, missing_debug_implementations, reason = "only the command uses this crate")]
+
 pub mod agent;
 mod channel;
 mod cluster;

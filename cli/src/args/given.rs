@@ -47,11 +47,6 @@ impl Given {
         self.0.insert(flag.to_owned(), vec![value.to_string()]);
     }
 
-    /// Removes a flag, and returns its first value.
-    pub(crate) fn remove(&mut self, flag: &str) -> Option<String> {
-        self.0.remove(flag)?.into_iter().next()
-    }
-
     /// The flags that were typed, without their dashes.
     pub(crate) fn flags(&self) -> impl Iterator<Item = &str> {
         self.0.keys().map(String::as_str)

@@ -7,9 +7,9 @@ pub(crate) const LR: &str = "{lr}";
 pub(crate) const RUN: &str = "{run}";
 pub(crate) const SEED: &str = "{seed}";
 pub(crate) const WORKERS: &str = "{workers}";
-
 /// The middle of the search for a script's learning rate, between the usual ones of Adam and of SGD.
 pub(crate) const SCRIPT_LR: f64 = 0.01;
+
 /// Where a placeholder occurs in a word, last first. `${seed}` is a variable of a shell or of Hydra instead.
 fn positions(word: &str, placeholder: &str) -> Vec<usize> {
     word.rmatch_indices(placeholder).map(|(at, _)| at).filter(|&at| !word[..at].ends_with('$')).collect()

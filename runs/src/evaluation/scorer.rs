@@ -93,7 +93,7 @@ impl Scorer {
     ///
     /// # Errors
     /// If the model cannot be built.
-    pub fn score_classes(&self, parameters: &[f32]) -> Result<Vec<EvalMetrics>, ModelError> {
+    pub(crate) fn score_classes(&self, parameters: &[f32]) -> Result<Vec<EvalMetrics>, ModelError> {
         let mut members = vec![Vec::new(); self.test.classes()];
         (0..).zip(self.test.labels()).for_each(|(example, &class)| members[class as usize].push(example));
         let state = || by_name(&self.model).map(|model| (model, BatchBuffer::default()));
@@ -137,7 +137,7 @@ impl Scorer {
     }
 
     /// The number of test examples of each class.
-    pub fn label_counts(&self) -> Vec<u64> {
+    pub(crate) fn label_counts(&self) -> Vec<u64> {
         self.count_classes(self.test.labels().iter().map(|&label| label as usize))
     }
 

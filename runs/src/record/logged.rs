@@ -63,22 +63,13 @@ impl Calls {
     pub(super) fn pooled(&self, counts: impl Fn(&Logged) -> bool) -> Vec<Logged> {
         let workers = self.of_trainers.values().map(|calls| calls.iter().filter(|(call, _)| counts(call)));
         let workers = Vec::from_iter(workers.map(Vec::from_iter));
-        let validations =
-            workers.first().into_iter().flatten().enumerate().map(|(index, (first, examples))| {
-                let parts =
-                    workers.iter().filter_map(|calls| calls.get(index)).filter(|_| examples.is_some());
-                let mut pooled = first.clone();
-                pooled.at_us = parts.clone().map(|(part, _)| part.at_us).fold(first.at_us, u64::max);
-                for (name, value) in &mut pooled.metrics {
-                    let gaps = parts
-                        .clone()
-                        .filter_map(|(part, weight)| Some((part.value(name)? - *value, (*weight)? as f64)));
-                    let (sum, total) = gaps
-                        .fold((0.0, 0.0), |(sum, total), (gap, weight)| (sum + gap * weight, total + weight));
-                    *value += if total > 0.0 { sum / total } else { 0.0 };
-                }
-                pooled
-            });
+        let validations = (0..workers.first().map_or(0, Vec::len)).map(|index| {
+            let parts = Vec::from_iter(workers.iter().filter_map(|calls| calls.get(index).copied()));
+            parts
+                .iter()
+                .find(|(_, examples)| examples.is_none())
+                .map_or_else(|| mean(&parts), |(all, _)| all.clone())
+        });
         let mut calls =
             Vec::from_iter(self.of_rank_0.iter().filter(|call| counts(call)).cloned().chain(validations));
         calls.sort_by_key(|call| call.at_us);

@@ -288,7 +288,7 @@ impl RunRecord {
     }
 
     /// The name of a study's run.
-    pub fn run_name(&self) -> String {
+    pub(crate) fn run_name(&self) -> String {
         match self.directory.file_name() {
             _ if self.directory.join(ROSTER_FILE).exists() => DEFAULT_RUN.to_owned(),
             Some(name) => name.to_string_lossy().into_owned(),
@@ -367,7 +367,7 @@ impl RunRecord {
     }
 
     /// Whether those are results, rather than what may be the script's training loss.
-    pub fn has_held_out_metrics(&self) -> bool {
+    pub(crate) fn has_held_out_metrics(&self) -> bool {
         self.source.as_ref().is_some_and(|source| !source.is_plain_loss || self.plan.metric.is_some())
     }
 

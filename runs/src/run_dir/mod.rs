@@ -13,7 +13,7 @@ pub mod script_files;
 pub mod script_result;
 pub mod summary;
 pub mod tail;
-pub mod tensorboard;
+pub(crate) mod tensorboard;
 pub mod transcript;
 
 use std::collections::BTreeMap;
@@ -77,7 +77,7 @@ pub fn read_plan(file: &Path) -> Outcome<Plan> {
 
 /// Whether the workers decide their own batch size and learning rate, so that the plan holds only placeholders for
 /// them. A plan does not name its workload, so this includes custom worker programs in federated modes.
-pub fn is_script_plan(plan: &Plan) -> bool {
+pub(crate) fn is_script_plan(plan: &Plan) -> bool {
     plan.model.name == CUSTOM_MODEL && (plan.is_open() || plan.mode.local().is_some())
 }
 

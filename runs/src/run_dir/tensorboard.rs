@@ -13,14 +13,14 @@ use crate::run_dir::{TENSORBOARD_FILE, is_script_plan};
 
 /// A file to which events are added.
 #[derive(Debug)]
-pub struct EventFile(File);
+pub(crate) struct EventFile(File);
 
 impl EventFile {
     /// Opens the file of this run, and writes the hyperparameters if it is new.
     ///
     /// # Errors
     /// If it cannot be written.
-    pub fn open(directory: &Path, plan: &Plan, now_us: u64) -> io::Result<Self> {
+    pub(crate) fn open(directory: &Path, plan: &Plan, now_us: u64) -> io::Result<Self> {
         let path = directory.join(TENSORBOARD_FILE);
         let is_new = !path.exists();
         let mut file = Self(OpenOptions::new().append(true).create(true).open(path)?);
@@ -35,7 +35,7 @@ impl EventFile {
     ///
     /// # Errors
     /// If it cannot be written.
-    pub fn scalar(&mut self, at_us: u64, step: u64, name: &str, value: f64) -> io::Result<()> {
+    pub(crate) fn scalar(&mut self, at_us: u64, step: u64, name: &str, value: f64) -> io::Result<()> {
         self.event(at_us, step, |event| {
             message(event, 5, |summary| {
                 message(summary, 1, |of| {
@@ -51,7 +51,7 @@ impl EventFile {
     ///
     /// # Errors
     /// If it cannot be written.
-    pub fn discard_from(&mut self, at_us: u64, step: u64) -> io::Result<()> {
+    pub(crate) fn discard_from(&mut self, at_us: u64, step: u64) -> io::Result<()> {
         /// A `SessionLog` whose status is `START`.
         const SESSION_START: [u8; 2] = [1 << 3, 1];
         self.event(at_us, step, |event| bytes(event, 7, &SESSION_START))

@@ -68,8 +68,8 @@ pub use partition::{FeatureNoise, partition_iid};
 pub use partitioned::PartitionedDataset;
 pub use pipe::{is_pipe, save_pipe};
 pub use planned::{
-    infer_columns, infer_parts, infer_table, load_for_plan, load_test_examples, load_unlabeled,
-    load_unlabeled_with_ids, partition_for_plan, partition_for_worker,
+    infer_columns, infer_parts, infer_table, load_for_plan, load_test_examples, load_unlabeled_with_ids,
+    partition_for_plan, partition_for_worker,
 };
 pub use preload::{Preload, load_with_preload};
 pub use scaling::Scaling;

@@ -77,15 +77,6 @@ pub fn load_test_examples(plan: &Plan, path: &Path) -> Result<Dataset, DataError
     table::load_all(&TextFiles::of_test(path)?, ColumnOptions::from_plan(plan))
 }
 
-/// Loads the rows of a file or of a directory for prediction, in order. They need no labels, and may have extra
-/// columns.
-///
-/// # Errors
-/// In the same cases as [`load_for_plan`].
-pub fn load_unlabeled(plan: &Plan, file: &Path) -> Result<Dataset, DataError> {
-    Ok(load_unlabeled_with_ids(plan, file, None)?.0)
-}
-
 /// Like [`load_unlabeled`], but also returns the cells of the column with this name or position.
 ///
 /// # Errors
