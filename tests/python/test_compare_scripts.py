@@ -2,6 +2,7 @@
 
 import re
 import shlex
+import sys
 from xml.etree import ElementTree
 
 import pytest
@@ -51,7 +52,7 @@ def test_the_suggested_pattern_and_a_corrected_one_reuse_the_run(workspace):
     assert run["at_end"]["loss"] == pytest.approx(workspace.model(run["directory"])["w"].mean(), abs=1e-5)
 
     named = r"--metric-pattern 'val loss (?<loss>\S+), correct (?<accuracy>[0-9.]+)'"
-    assert "(cached)" in compare(workspace, f"--modes sync {named}").stderr
+    assert "(cached)" in compare(workspace, f"--modes sync --reuse {named}").stderr
     workspace.run(*"windlass report out --out again".split())
     assert [point["accuracy"] for point in runs(workspace, "again")["sync"][0]["curve"]] == [
         0.299,
@@ -90,14 +91,79 @@ def test_the_order_of_the_modes_does_not_change_their_models(workspace, flags, p
             assert len({(workspace.path / f"{out}/runs/{mode}-1/{file}").read_bytes() for out in "ab"}) == 1
 
 
-def test_runs_that_continue_from_each_other_have_no_winner_until_their_file_is_collected(workspace):
-    done = compare(workspace, f"--modes sync,async {PATTERN}", "w.npy 0")
-    assert "changed in between: w.npy." in done.stderr and "Lowest final" not in done.stdout
-    assert "There is no winner" in workspace.run(*"windlass report out --out again".split()).stdout
+def test_a_run_that_continues_from_another_stops_the_comparison_until_its_file_is_collected(workspace):
+    assert (
+        "has used w.npy of an earlier run"
+        in compare(workspace, f"--modes sync,async {PATTERN}", "w.npy 0", code=3).stderr
+    )
+    workspace.run(*"windlass report out --out again".split())
+    assert list(runs(workspace, "again")) == ["sync"]
     flags = f"--modes sync,async {PATTERN} --collect w.npy"
     assert "already exists" in compare(workspace, flags, "w.npy 0", code=2).stderr
     (workspace.path / "w.npy").unlink()
     assert "no winner" not in compare(workspace, flags, "w.npy 0").stdout
+
+
+def test_a_script_that_only_overwrites_its_file_is_not_stopped(workspace):
+    source = WARM.replace("np.load(path) if os.path.exists(path) else ", "").replace("rng(seed)", "rng()")
+    compare(workspace, f"--modes sync,async {PATTERN}", "w.npy 0", source)
+
+
+def test_a_finished_comparison_is_repeated_with_the_new_data(workspace):
+    source = WARM.replace('{"w": start}', '{"w": start * float(open("data").read())}')
+    losses = []
+    for scale, flags in (1, ""), (2, ""), (3, "--reuse"):
+        (workspace.path / "data").write_text(str(scale))
+        compare(workspace, f"--modes sync {PATTERN} {flags}", "{run}/w.npy 0", source)
+        losses.append(runs(workspace)["sync"][0]["at_end"]["loss"])
+    assert losses[1] == losses[2] == pytest.approx(2 * losses[0], abs=1e-5)
+    workspace.run(*"windlass report out --out again".split())
+    assert [len(row) for row in runs(workspace, "again").values()] == [1]
+    assert len(list(workspace.path.glob("out/runs/*/model.safetensors"))) == 2
+
+
+def test_a_second_comparison_is_locked_out_and_an_edit_stops_the_first(workspace):
+    (workspace.path / "hold").touch()
+    workspace.write("SCALE = 1", "settings.py")
+    words = command(
+        workspace, f"--out out --modes sync,again=sync {PATTERN}", source="import settings" + WARM
+    )
+    first = workspace.start(*words)
+    first.until((workspace.path / "out/runs/sync-1/output/w.npy").exists)
+    assert "another comparison is running in out" in workspace.run(*words, code=2).stderr
+    workspace.write("SCALE = 20", "settings.py")
+    (workspace.path / "hold").unlink()
+    assert "settings.py was edited during the comparison" in first.finish(3).stderr
+    assert re.findall(r"(\w+), seed 1.*\(cached\)", workspace.run(*words).stderr) == ["again"]
+
+
+def test_a_module_that_the_script_generates_is_no_edit(workspace):
+    source = 'open("generated.py", "a").write("" if __import__("os").path.getsize("generated.py") else "#")\n'
+    source += '__import__("os").utime("generated.py")\nimport generated'
+    compare(workspace, f"--modes sync,async {PATTERN}", "{run}/w.npy 0", source + WARM)
+
+
+def test_the_time_limit_covers_a_script_that_never_joins(workspace):
+    source = WARM.replace("run = windlass.join", "time.sleep(600 * (seed == 1))\nrun = windlass.join")
+    done = compare(workspace, f"--modes sync --time-limit 1s {PATTERN}", "{run}/w.npy {seed}", source, code=5)
+    assert "seed 1: timed out" in done.stderr and "did not join the run within" in done.stderr
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs prlimit")
+def test_output_that_cannot_be_stored_stops_the_comparison(workspace):
+    # The script limits the size of its launcher's files, and then prints more than that.
+    fill = """
+import os, windlass
+if windlass.rank() == 0 and not os.path.exists("was-full"):
+    open("was-full", "w").close()
+    import resource
+    resource.prlimit(os.getppid(), resource.RLIMIT_FSIZE, (100_000, -1))
+    print("9\\n" * 10_000)
+"""
+    words = command(workspace, f"--out out --modes sync {PATTERN}", source=fill + WARM)
+    done = workspace.run("sh", "-c", 'trap "" XFSZ; exec "$@"', "sh", *words, code=6)
+    assert "the record of the run is incomplete" in done.stderr
+    assert "(cached)" not in workspace.run(*words).stderr
 
 
 def test_a_script_that_finds_its_work_done_gets_a_hint(workspace):

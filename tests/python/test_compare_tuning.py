@@ -50,7 +50,7 @@ def test_the_flag_and_the_placeholder_need_each_other(workspace, flags, argument
 
 def test_later_searches_start_from_the_first_and_the_best_trials_are_the_reported_runs(workspace):
     script = workspace.write(SCRIPT.replace("near(0.316)", "near(0.01 * 3.16 ** windlass.world_size())"))
-    command = "windlass compare --workers 2 --modes async,sync --lr auto --out out --".split()
+    command = "windlass compare --workers 2 --modes async,sync --lr auto --reuse --out out --".split()
     lines = workspace.run(*command, *script, "{lr}").stderr.splitlines()
     assert lines[0].startswith("the comparison has about 14 runs") and lines[1].endswith(" left")
     assert sum(line.startswith("run ") for line in lines) == 6 + 3 + 3

@@ -2,6 +2,7 @@
 
 import csv
 import importlib.util
+import itertools
 import json
 import os
 import re
@@ -145,6 +146,135 @@ def test_every_page_updates_live_and_survives_a_crash_of_server_0(dashboard, pag
     # The updates preserved the focus and the hidden series.
     expect(page.locator("#loss button")).to_be_focused()
     expect(page.locator("#loss .wide g[data-of]")).to_be_hidden()
+
+
+@pytest.fixture(scope="module")
+def recovered(dashboard):
+    """The terminal output of a run that lost a server, was killed, was interrupted, and then completed."""
+    flags = f"{FEDERATED} --rounds 9999 --servers 2 --step-time const:5ms --checkpoint-every 10rounds"
+
+    def after_checkpoint(run):
+        saved = len(dashboard.events("checkpoint", "runs/recovered"))
+        run.until(lambda: len(dashboard.events("checkpoint", "runs/recovered")) > saved)
+        steps = dashboard.api("recovered")["steps"]
+        run.until(lambda: dashboard.api("recovered")["steps"] > steps + 1)
+
+    run = dashboard.start_run("recovered", flags)
+    run.until((dashboard.runs / "recovered/events.jsonl").exists)
+    after_checkpoint(run)
+    os.kill(
+        next(pid for pid in children(run, "windlass-ps") if pid not in children(run, "--plan")),
+        signal.SIGKILL,
+    )
+    run.until(lambda: dashboard.events("restored", "runs/recovered"))
+    after_checkpoint(run)
+    for pid in [run.pid, *children(run)]:
+        os.kill(pid, signal.SIGKILL)
+    run.finish(None)
+    until(lambda: not dashboard.api("recovered")["is_live"])
+    resume = "windlass train --quiet --resume --run-dir runs/recovered".split()
+    run = dashboard.start(*resume)
+    after_checkpoint(run)
+    top = dashboard.run("windlass", "top", "runs/recovered", "--once").stdout
+    assert "trained for" in top and "last evaluation: accuracy" in top
+    run.send_signal(signal.SIGINT)
+    run.finish(130)
+    until(lambda: dashboard.api("recovered")["phase"] == "interrupted")
+    return dashboard.run(*resume, "--rounds", dashboard.summary("runs/recovered")["rounds"] + 3).stdout
+
+
+@linux_only
+@requires("tensorboard", "prometheus_client")
+def test_every_view_of_a_recovered_run_has_the_same_totals(dashboard, recovered):
+    from prometheus_client.parser import text_string_to_metric_families
+    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
+    summary, run = dashboard.summary("runs/recovered"), dashboard.api("recovered")
+    traffic = summary["wire_bytes_up"] + summary["wire_bytes_down"]
+    expected = pytest.approx([summary["examples"], traffic, summary["seconds"], summary["test_accuracy"]])
+    for text in (
+        f"{summary['examples']:,} (",
+        f"{summary['seconds']:.1f} s",
+        f"{summary['test_accuracy']:.2%}",
+    ):
+        assert text in recovered
+    assert [
+        run["examples"],
+        run["wire_up"] + run["wire_down"],
+        run["seconds"],
+        run["evaluations"][-1]["accuracy"],
+    ] == expected
+
+    dashboard.run(*"windlass report runs/recovered --out report".split())
+    end = dashboard.json("report/report.json")["modes"][0]["runs"][0]["at_end"]
+    assert [
+        end["gradient_evaluations"],
+        end["wire_bytes_up"] + end["wire_bytes_down"],
+        end["seconds"],
+        end["accuracy"],
+    ] == expected
+
+    samples = [
+        s
+        for family in text_string_to_metric_families(dashboard.get("metrics").decode())
+        for s in family.samples
+    ]
+    value = {s.name.removeprefix("windlass_"): s.value for s in samples if s.labels["run"] == "recovered"}
+    sent = value["wire_up_bytes_total"] + value["wire_down_bytes_total"]
+    assert [
+        value["examples_total"],
+        sent,
+        value["training_seconds"],
+        value["test_accuracy_ratio"],
+    ] == expected
+
+    events = EventAccumulator(str(dashboard.runs / "recovered")).Reload()
+    series = [events.Scalars(name) for name in ("run/traffic_bytes", "run/seconds", "test/accuracy")]
+    assert [series[0][-1].step, *(points[-1].value for points in series)] == expected
+    for points in series:
+        assert [point.step for point in points] == sorted(point.step for point in points)
+
+    for axis in "examples", "wire_bytes", "at_s":
+        assert [point[axis] for point in run["curve"]] == sorted(point[axis] for point in run["curve"])
+    assert run["curve"][-1]["wire_bytes"] == pytest.approx(traffic, rel=0.1)
+    assert [client["used"] for client in run["clients"]] == [summary["rounds"]] * 3
+    # The clock has run for each round of each launch, and for nothing else.
+    lines = [json.loads(line) for line in (dashboard.runs / "recovered/events.jsonl").open()]
+    rounds = [line for line in lines if line["event"] in ("opened", "closed")]
+    closed = [b["at_us"] - a["at_us"] for a, b in itertools.pairwise(rounds) if b["event"] == "closed"]
+    assert summary["seconds"] == pytest.approx(sum(closed) / 1e6, rel=0.15)
+
+
+@linux_only
+def test_the_pages_tell_what_happened_also_behind_a_proxy(dashboard, recovered, page, expect):
+    dashboard.start_run("target", f"{TABLE} --epochs 9999 --target 0.5").finish()
+    dashboard.run(
+        *f"windlass compare {TABLE} --modes sync --epochs 1 --no-baselines --out runs/modes".split()
+    )
+    page.goto(dashboard.serve_behind_proxy("/team/windlass"))
+    expect(page.locator("#link")).to_have_text("live")
+    page.get_by_role("link", name="recovered", exact=True).click()
+    for text in (
+        "server 1",
+        "the whole run was killed",
+        "the run was interrupted",
+        "resumed from a checkpoint",
+    ):
+        expect(page.locator("#events")).to_contain_text(text)
+    expect(page.locator("#events")).not_to_contain_text("server 0 was interrupted")
+    for tab in "Workers", "Rounds", "Overview":
+        page.get_by_role("link", name=tab, exact=True).click()
+        expect(page.locator("#link")).to_have_text("live")
+        for link in page.locator("a[href*='/models/'], a[download]").evaluate_all(
+            "all => all.map(a => a.href)"
+        )[:1]:
+            assert page.request.get(link).ok
+    for name, text in ("target", "the target accuracy is reached"), ("modes:sync-0.1-1", "worker 0"):
+        page.get_by_role("link", name="All runs").click()
+        page.get_by_role("link", name=name, exact=True).click()
+        expect(page.locator("#events")).to_contain_text(text)
+        expect(page.locator("#events")).not_to_contain_text("failure")
+        expect(page.locator(".tiles")).to_contain_text("done")
 
 
 @linux_only

@@ -198,7 +198,7 @@ def finished_runs(workspace):
 
 
 def test_compare_reuses_runs_until_the_script_changes(workspace):
-    flags, starts = "--modes sync --no-baselines", workspace.path / "starts"
+    flags, starts = "--modes sync --no-baselines --reuse", workspace.path / "starts"
     workspace.write(script(step=0.01))
     (first,) = compare(workspace, flags)
     assert first["at_end"]["accuracy"] == pytest.approx(0.2, abs=1e-4)
@@ -229,7 +229,7 @@ def test_compare_runs_again_when_an_imported_module_changes(workspace, source):
     # The two versions differ in length, or Python could reuse bytecode cached within the same second.
     for step in 0.01, 0.025:
         workspace.write(f"STEP = {step}", "settings.py")
-        (run,) = compare(workspace, "--modes sync --no-baselines")
+        (run,) = compare(workspace, "--modes sync --no-baselines --reuse")
         assert run["at_end"]["accuracy"] == pytest.approx(20 * step, abs=1e-4)
 
 
@@ -238,7 +238,7 @@ def test_compare_does_not_reuse_a_run_whose_module_was_edited_meanwhile(workspac
     workspace.write("import settings" + script(step="settings.STEP", each_step=edit))
     workspace.write("STEP = 0.01", "settings.py")
     for accuracy in 0.2, 0.5:
-        (run,) = compare(workspace, "--modes sync --no-baselines")
+        (run,) = compare(workspace, "--modes sync --no-baselines --reuse")
         assert run["at_end"]["accuracy"] == pytest.approx(accuracy, abs=1e-4)
 
 

@@ -239,7 +239,7 @@ def test_plan_describe_and_site_start_the_processes(workspace, study, survivors)
 
 
 def test_a_comparison_reuses_only_runs_with_as_many_processes(workspace):
-    flags, script = "--modes sync --workers 1 --out out --nproc-per-worker", workspace.write(EVALUATE)
+    flags, script = "--modes sync --workers 1 --reuse --out out --nproc-per-worker", workspace.write(EVALUATE)
     for count, total in (2, 4), (2, 4), (1, 6):
         workspace.run("windlass", "compare", *flags.split(), count, "--", *script)
         assert len(ranks(workspace.path)) == total

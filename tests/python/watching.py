@@ -1,8 +1,12 @@
 """Starts runs, a dashboard and a browser for tests, screenshots and benchmarks."""
 
+import contextlib
+import http.client
+import http.server
 import json
 import shutil
 import subprocess
+import threading
 import urllib.parse
 import urllib.request
 from pathlib import Path
@@ -78,6 +82,29 @@ class Dashboard(Workspace):
         process.until(lambda: process.output.endswith("\n"))
         assert process.output.startswith("http://"), process.output
         return process.output.strip()
+
+    def serve_behind_proxy(self, prefix: str) -> str:
+        """Starts a reverse proxy that serves the dashboard only below `prefix`, and returns that URL."""
+        upstream = urllib.parse.urlsplit(self.url).netloc
+
+        class Proxy(http.server.BaseHTTPRequestHandler):
+            def do_GET(self) -> None:
+                if not self.path.startswith(f"{prefix}/"):
+                    return self.send_error(404)
+                with contextlib.closing(http.client.HTTPConnection(upstream)) as connection:
+                    connection.request("GET", self.path.removeprefix(prefix), headers=dict(self.headers))
+                    response = connection.getresponse()
+                    self.send_response_only(response.status)
+                    self.send_header("Content-Type", response.headers["Content-Type"])
+                    self.end_headers()
+                    with contextlib.suppress(OSError, http.client.IncompleteRead):
+                        while chunk := response.read1():
+                            self.wfile.write(chunk)
+
+        server = self.enter_context(http.server.ThreadingHTTPServer(("127.0.0.1", 0), Proxy))
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        self.callback(server.shutdown)
+        return f"http://127.0.0.1:{server.server_port}{prefix}/"
 
     def start_run(self, name: str, flags: str, *script: str) -> Process:
         """Starts `windlass train` and waits until the dashboard can find the run."""

@@ -255,10 +255,10 @@ fn the_cases_cover_every_flag() {
     let cases = TRAINING_FLAGS.iter().chain(&EMULATION_FLAGS).chain(&COMPARISON_FLAGS).chain(&REJECTED_FLAGS);
     // tests/python/test_hosts.py covers the flags that name hosts, or make a difference only there.
     let of_hosts = windlass_hosts::HostFlags::NAMES.into_iter().chain(["no-shared-memory"]);
-    // tests/python/test_file_layouts.py covers `--test-data`.
+    // tests/python/test_file_layouts.py covers `--test-data`, and test_compare_scripts.py `--reuse`.
     assert_eq!(
         BTreeSet::from_iter(flags),
-        cases.map(|case| case.0).chain(of_hosts).chain(["test-data", "help"]).collect()
+        cases.map(|case| case.0).chain(of_hosts).chain(["test-data", "reuse", "help"]).collect()
     );
 }
 
