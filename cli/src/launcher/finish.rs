@@ -136,7 +136,9 @@ pub(super) fn record_failure(
     measured: LauncherSummary,
     options: &LaunchOptions,
 ) -> Failure {
-    if outcome.metrics.record().end_reason() != Some(&failure.message()) {
+    let record = outcome.metrics.record();
+    let is_interrupted = failure.exit == Exit::Interrupted && record.was_interrupted();
+    if !is_interrupted && record.end_reason() != Some(&failure.message()) {
         log_end(directory, &failure.message());
     }
     // A server that was killed has left no summary, or that of an earlier launch.

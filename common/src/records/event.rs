@@ -114,7 +114,12 @@ pub enum Event {
     NoCheckpoint { number: u64, reason: String },
     /// The run enters this lineage. Earlier lines count only up to the checkpoint, which has been trained on
     /// `examples`. Earlier versions did not record those.
-    Restored { lineage: Lineage, checkpoint: Option<u64>, examples: Option<u64> },
+    Restored {
+        lineage: Lineage,
+        checkpoint: Option<u64>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        examples: Option<u64>,
+    },
     /// The run enters this lineage and resumes from the servers' copies of the shards. All earlier lines count.
     #[serde(rename = "went on")]
     WentOn { lineage: Lineage, primaries: Vec<ServerId>, standbys: Vec<Option<ServerId>> },
@@ -193,6 +198,7 @@ pub struct CurvePoint {
     pub wire_bytes: u64,
     /// The part of that which the servers received. Earlier versions did not record it, and counted the bytes from 0
     /// whenever a server started.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub wire_bytes_up: Option<u64>,
     /// Mean loss of the pushes that were applied since the previous point.
     pub loss: Option<f64>,

@@ -104,7 +104,7 @@ mod tests {
         let failure = of_plan(&plan_of_model("softmax"), None).unwrap_err();
         assert_eq!(
             failure.to_string(),
-            "the run's data is no longer at nowhere; hint: pass its new location with `--data`"
+            "the run's data is no longer at data/mnist; hint: pass its new location with `--data`"
         );
     }
 

@@ -775,7 +775,7 @@ fn each_public_call_that_waits_has_a_case() {
         "values",
         "gradient",
         "assigned",
-        "hosted",
+        "completed_steps",
         "clients",
         "batch",
         "local_steps",

@@ -162,7 +162,7 @@ fn locations_without_checkpoints_are_reported() {
     let why = format!("the run in {path} has no checkpoints");
     assert_eq!(failed(&path), (Exit::Input, why));
     #[cfg(not(feature = "object-store"))]
-    assert!(failed("s3://bucket/x").1.contains("--features object-store"));
+    assert!(open("s3://bucket/x").unwrap_err().to_string().contains("--features object-store"));
 }
 
 #[test]

@@ -298,7 +298,7 @@ fn flags_that_would_have_no_effect_or_an_unfair_one_are_rejected() {
         ("--modes sync --set sync:proximal=1", "does not apply"),
         ("--modes ssp:2 --set ssp:2:staleness=1", "does not apply"),
         ("--modes sync --set sync:workers=many", "invalid value 'many' for '--workers <N>'"),
-        ("--modes sync --set sync:lr=1 --set sync:rate=2", "twice"),
+        ("--modes sync --set sync:lr=1 --set sync:--lr=2", "twice"),
         ("--modes fedavg --set fedavg:lr=1 --set fedavg:local-lr=2", "both"),
         ("--vary seeds=1,2", "not a training flag"),
         ("--vary seed=1,2", "use `--seeds`"),
@@ -393,7 +393,7 @@ fn the_defaults_are_those_of_the_help() {
 
 #[test]
 fn a_mode_can_have_its_own_settings() {
-    let own = "--set fedavg:server-lr=0.5 --set fedavg:batch=3 --set ssp:2:lr=0.02 --set fedbuff:lr=0.3";
+    let own = "--set fedavg:server-lr=0.5 --set fedavg:batch-size=3 --set ssp:2:lr=0.02 --set fedbuff:lr=0.3";
     let plans =
         Data::new().plans(&format!("--modes sync,ssp:2,fedavg,fedbuff --lr 0.2 --local-lr 0.05 {own}"));
     assert_eq!(Vec::from_iter(plans.iter().map(lr)), [0.2, 0.02, 0.05, 0.3]);

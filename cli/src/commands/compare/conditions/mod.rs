@@ -1,6 +1,7 @@
 //! Derives every run of a comparison from one set of flags.
 
 mod checks;
+mod modes;
 
 use windlass_common::plan::{Cadence, Partition, Plan};
 use windlass_common::schedule::ScheduleShape;
@@ -17,7 +18,7 @@ use crate::config::budget::{Budget, EvaluateEvery};
 use crate::config::placeholders::{self, SCRIPT_LR};
 use crate::config::rules::{Rule, Scope, rule_of};
 use crate::config::{Planned, RunConfig, Workload, batch_size, check_command, workload};
-use checks::{check_modes, check_varied, find_row};
+use modes::{SHARED, check_modes, check_varied, find_row};
 
 /// The default number of clients, if any mode is federated.
 const CLIENTS: u32 = 100;
@@ -25,15 +26,6 @@ const CLIENTS: u32 = 100;
 const SCRIPT_EVALUATIONS_PER_EPOCH: u64 = 10;
 /// The factor by which whole updates may change the budget that the user asked for.
 const ROUNDING_MAX: f64 = 1.25;
-/// Flags that must have the same value in all modes.
-#[rustfmt::skip]
-const SHARED: &[Flag] = &[
-    Flag::Model, Flag::Data, Flag::LabelColumn, Flag::DropColumn, Flag::Scale, Flag::Missing, Flag::Decimal,
-    Flag::Classes, Flag::Validation, Flag::Clients, Flag::Partition, Flag::Categories, Flag::ClientHoldout,
-    Flag::FeatureNoise, Flag::Epochs, Flag::Rounds, Flag::EvaluateEvery, Flag::Seed, Flag::Mode, Flag::Variable,
-    Flag::Examples, Flag::Metric, Flag::Task, Flag::TestData, Flag::Categorical, Flag::UserColumn, Flag::ItemColumn,
-    Flag::RatingColumn,
-];
 /// The flags that a baseline takes besides the shared ones, and those that it takes unless all modes are federated.
 #[rustfmt::skip]
 const BASELINE: &[Flag] = &[

@@ -20,6 +20,8 @@ use crate::config::RunConfig;
 
 /// The file in a run directory that holds a [`Record`].
 const RECORD_FILE: &str = "outcome.json";
+/// Marks a run that a comparison has started. Without a record, any other finished run may be the user's own.
+const STARTED_FILE: &str = ".compared";
 
 const FORMAT: u32 = 4;
 /// Runs of earlier formats are not reused, because their clock may include loading the data.
@@ -68,8 +70,6 @@ impl Key {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum State {
-    /// It has started, but has no result.
-    Running,
     /// It has a result, and its comparison is unfinished.
     Ended,
     /// It is part of a finished comparison.
@@ -79,7 +79,7 @@ pub(crate) enum State {
 }
 
 /// How a run ended, and what it depended on.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize)]
 struct Record {
     /// 0 in the first format, which had no number.
     #[serde(default)]
@@ -107,7 +107,7 @@ impl Record {
         };
         let format_min = if matches!(key, Key::Plan(_)) { BUILT_IN_FORMAT_MIN } else { SCRIPT_FORMAT_MIN };
         is_final
-            && !matches!(self.state, Some(State::Running | State::Discarded))
+            && self.state != Some(State::Discarded)
             && (format_min..=FORMAT).contains(&self.format)
             && hash_files(self.sources.keys().map(PathBuf::from)) == self.sources
             && match key {
@@ -171,7 +171,7 @@ pub(super) fn find(
 /// Frees the first of those directories whose run left no result, or names the next one.
 pub(super) async fn free_directory(base: &Path) -> Outcome<PathBuf> {
     let lacks_result = |directory: &PathBuf| match read_record(directory) {
-        Ok(Some(Record { state: Some(State::Running), .. })) => true,
+        Ok(None) if directory.join(STARTED_FILE).exists() => true,
         Ok(None | Some(Record { ended: RunStatus::Failed { .. }, .. })) => {
             !directory.join(MODEL_FILE).exists()
         }
@@ -210,12 +210,8 @@ pub(super) fn store(
 
 /// Records that a run is about to start, so that it is replaced if it is interrupted.
 pub(super) fn begin(directory: &Path) -> Outcome<()> {
-    let ended = RunStatus::Failed { reason: "it has not finished".into() };
     run_dir::create(directory)?;
-    write_record(
-        directory,
-        &Record { format: FORMAT, ended, state: Some(State::Running), ..Record::default() },
-    )
+    run_dir::write_whole(directory, STARTED_FILE, "")
 }
 
 /// Records what has become of a run, unless it has been moved or removed.
@@ -230,7 +226,9 @@ pub(crate) fn set_state(directory: &Path, state: State) -> Outcome<()> {
 
 /// Whether a comparison has left this run without a result that counts.
 pub(crate) fn is_left_over(directory: &Path) -> bool {
-    matches!(read_record(directory), Ok(Some(Record { state: Some(State::Running | State::Discarded), .. })))
+    read_record(directory).is_ok_and(|record| {
+        record.map_or(directory.join(STARTED_FILE).exists(), |record| record.state == Some(State::Discarded))
+    })
 }
 
 fn write_record(directory: &Path, record: &Record) -> Outcome<()> {
