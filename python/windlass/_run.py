@@ -298,8 +298,3 @@ class Run:
         if strategy is not None:
             strategy.finish()
         return self.arrays()
-
-    def abort(self, reason: str) -> None:
-        """Internal: fails the run for all workers, because this one cannot continue."""
-        if self._strategy is not None:
-            self._strategy.connection.abort(reason)

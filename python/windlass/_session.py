@@ -92,8 +92,7 @@ class Session:
 
     def activate(self, kind: type[D], *args: Any) -> D:
         """Replaces the driver with `kind(*args)`. Raises `Refused` if the two cannot be combined."""
-        if self.driver.is_rank:
-            self.driver.check_call("torch.join")
+        self.driver.check_call("torch.join")
         if kind.is_rank and self.latest is not None:
             raise refused(
                 "the script opens a process group after Windlass has begun to train its model",
@@ -145,8 +144,7 @@ def begin(
         resume: Whether completed work is skipped after a restart.
         local: Patterns for the names of the tensors that stay with this worker.
     """
-    if session.driver.is_rank:
-        session.driver.check_call("join")
+    session.driver.check_call("join")
     link = launcher()
     assert link is not None
     if link.is_site and session.latest is not None:

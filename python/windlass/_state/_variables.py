@@ -42,13 +42,8 @@ class Variables:
         """Returns an uninitialized buffer."""
         return np.empty(self.layout.size, np.float32)
 
-    def pack(self, replica: Replica, into: Flat) -> Flat:
-        """Copies the replica's variables into a buffer, and returns that."""
-        self.layout.pack(replica.read(self.names).values(), into)
-        return into
-
     def pieces(self, replica: Replica) -> list[Flat]:
-        """Returns what `pack` would, as one array per variable and without a copy if possible."""
+        """Returns the replica's variables as one flat array each, without a copy if possible."""
         return self.some_pieces(replica.read(self.names))
 
     def some_pieces(self, arrays: Named) -> list[Flat]:

@@ -24,7 +24,7 @@ from ..._runtime._launcher import rank, report_changed_resume, world_size
 from ..._state._files import write_atomically
 from ..._strategies import Average, Strategy
 from ..._strategies.store import CoordinatorStore
-from ..._windlass import RolledBack, RunEnded
+from ..._windlass import RunEnded
 from .. import _compat
 from ._stream_random import StreamRandom
 
@@ -316,8 +316,6 @@ def _post(strategy: Strategy, key: str, value: Any) -> list[Any]:
     """Returns what the workers have posted under this key so far, without waiting for them."""
     try:
         texts = CoordinatorStore(strategy.connection).exchange(key, json.dumps(value).encode(), 0)
-    except RolledBack:
-        strategy.launcher.restart()
     except RunEnded:
         return []  # The next call rejoins, or reports the end.
     return [json.loads(text) for text in texts]
