@@ -97,3 +97,8 @@ class Hello:
     def takes_local_steps(self) -> bool:
         """Whether the run uses --sync-every."""
         return self.every_steps is not None or self.every_seconds is not None
+
+    @property
+    def has_epoch_rounds(self) -> bool:
+        """Whether the run is federated, and its rounds consist of whole epochs."""
+        return self.is_federated and not self.takes_local_steps

@@ -225,8 +225,7 @@ class Strategy(abc.ABC):
         if loop is None or variables is None or self.launcher.has_obstacle:
             return
         # A round of whole epochs is repeated from its beginning.
-        repeats_epoch = self.launcher.is_federated and not self.launcher.takes_local_steps
-        step_variables = None if repeats_epoch else self._step_variables
+        step_variables = None if self.launcher.has_epoch_rounds else self._step_variables
         if variables.open_file:
             report(f"the script writes to `{variables.open_file}`, which it opens before its loop")
         elif name := variables.changed(loop.iteration):

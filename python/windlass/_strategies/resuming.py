@@ -144,7 +144,7 @@ class Resuming(Assigning):
         if position.steps <= (Position(*snapshot["position"]).steps if snapshot else 0):
             return True
         # The worker was lost after its push, and before it saved the state that goes with that.
-        if self.launcher.is_federated and not self.launcher.takes_local_steps:
+        if self.launcher.has_epoch_rounds:
             return False
         if self.launcher.is_lockstep and self.connection.share == "updates":
             return snapshot.get("shared") is None and not _has_objects(snapshot)

@@ -37,7 +37,7 @@ class Updates(Pushing):
         super().__init__(connection, replica, training)
         launcher = connection.launcher
         self._takes_local_steps = launcher.takes_local_steps or launcher.is_federated
-        self._has_epoch_rounds = launcher.is_federated and not launcher.takes_local_steps
+        self._has_epoch_rounds = launcher.has_epoch_rounds
         self._syncs_in_background = launcher.syncs_in_background
         # Local progress since the last push.
         self._local_steps, self._local_examples, self._last_sync = 0, 0, time.monotonic()

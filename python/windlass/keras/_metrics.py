@@ -14,17 +14,14 @@ from .._strategies.store import CoordinatorStore
 def ends_epochs_together(strategy: Strategy) -> bool:
     """Whether a mean at the end of an epoch has the values of that epoch from all workers."""
     launcher = strategy.launcher
-    return strategy.averages or launcher.is_lockstep and _has_epoch_rounds(strategy)
-
-
-def _has_epoch_rounds(strategy: Strategy) -> bool:
-    return strategy.launcher.is_federated and not strategy.launcher.takes_local_steps
+    return strategy.averages or launcher.is_lockstep and launcher.has_epoch_rounds
 
 
 def mean(strategy: Strategy, value: Any, weight: float, key: str) -> NDArray[np.float64]:
     """Like `Strategy.mean`, but waits only if all workers reach the end of an epoch together."""
     array, key = np.asarray(value, np.float64), f"fit {strategy.progress.training}: {key}"
-    if isinstance(strategy, Updates) and not (_has_epoch_rounds(strategy) or strategy.launcher.is_site):
+    launcher = strategy.launcher
+    if isinstance(strategy, Updates) and not (launcher.has_epoch_rounds or launcher.is_site):
         # A worker with a longer epoch may be waiting for this one's next push.
         return CoordinatorStore(strategy.connection, may_wait=False).mean(array, weight, key, (0, 0))
     return strategy.mean(array, weight, key)

@@ -38,7 +38,7 @@ class LocalTrainer(Trainer):
         super().__init__(launcher, timeout, "updates")
         is_diloco = launcher.mode == "sync"
         self._flag = "`--mode diloco` or `--sync-every`" if is_diloco else f"`--mode {launcher.mode}`"
-        self._has_epoch_rounds = launcher.is_federated and not launcher.takes_local_steps
+        self._has_epoch_rounds = launcher.has_epoch_rounds
         self._models: list[Wrapped] = []
         self._strategy: RankUpdates | None = None
         # The models whose gradients DDP has handed over in this backward pass.

@@ -66,8 +66,7 @@ class Training(TrainingEvents):
         self.strategy.prepare()
         self.steps.before_backward()
         self._unused.clear()
-        link = self.strategy.launcher
-        if self._has_read_ahead and not self.batches and link.is_federated and not link.takes_local_steps:
+        if self._has_read_ahead and not self.batches and self.strategy.launcher.has_epoch_rounds:
             warn(
                 "prefetching",
                 "the script prefetches batches, so each round ends before it has trained on the last of them",
