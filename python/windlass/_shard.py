@@ -51,7 +51,7 @@ def shard(*arrays: Any, labels: Any = None) -> Any:
     length = _common_length(arrays)
     rows = _partition.rows(length, lambda: _labels(arrays, labels))
     if not any(map(_holds_batches, arrays)):
-        _partition.record_shard(length, len(rows))
+        _partition.shards.append((length, len(rows)))
     if len(rows) < length:
         for column in _columns(arrays):
             if not (

@@ -59,11 +59,6 @@ def _classes(length: int, labels: Labels | None, partition: str) -> NDArray[np.u
     return np.unique(array.reshape(-1), return_inverse=True)[1].astype(np.uint32)
 
 
-def record_shard(total_length: int, own_length: int) -> None:
-    """Records a call to `windlass.shard`."""
-    shards.append((total_length, own_length))
-
-
 def training_shard() -> tuple[int, int]:
     """Returns the lengths recorded for the largest dataset, or zeros. Smaller ones are for validation."""
     return max(reversed(shards), key=lambda lengths: lengths[0], default=(0, 0))

@@ -162,13 +162,9 @@ class Progress:
             "loops": [(loop.iteration, loop.is_broken) for loop in self._loops],
             "cursors": {cursor.epoch: (cursor.offset, cursor.details) for cursor in cursors},
             "untrained": self._untrained | (self._cursors.keys() - {cursor.epoch for cursor in cursors}),
-            "objects": self.capture_objects(),
+            "objects": [[_objects.capture(value) for value in loop.state] for loop in self._loops],
             "random": None if self.loop is None else self.loop.random,
         }
-
-    def capture_objects(self) -> list[Any]:
-        """Returns the contents of the `state=` of each loop."""
-        return [[_objects.capture(value) for value in loop.state] for loop in self._loops]
 
     def head_for(self, target: Target) -> None:
         """Starts skipping toward a position."""

@@ -343,9 +343,7 @@ def seeded(*numbers: int) -> Iterator[None]:
     """Within the block, all generators draw numbers that depend only on these."""
     with preserved():
         _seed(seed := derive(*numbers), ["python", "numpy"])
-        if (torch := sys.modules.get("torch")) is not None:
-            if not is_torch_seeded():
-                _default_torch_seeds.add(seed)
-            torch.default_generator.manual_seed(seed)
+        if sys.modules.get("torch") is not None:
+            _seed(seed, ["torch"], has_gpus=False)
             seed_gpus(seed)
         yield

@@ -57,4 +57,4 @@ class Share(keras.callbacks.Callback):  # type: ignore[misc]
         """Internal: adds the callbacks that do the work to the list that this one is in."""
         super().set_model(model)
         if not is_alone():
-            _fit.attach(model, self._options)
+            _fit.attach(self._options)

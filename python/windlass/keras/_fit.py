@@ -36,7 +36,7 @@ class Options(NamedTuple):
 _unfinished = contextlib.ExitStack()
 
 
-def attach(model: Any, options: Options) -> None:
+def attach(options: Options) -> None:
     """Surrounds the callbacks of the calling list, so that their order does not matter."""
     _internals.check_support()
     link, callbacks = launcher(), _internals.calling_list()
@@ -145,7 +145,7 @@ class _Fit:
             model, None if earlier is None else earlier.replica, link.is_site
         )
         adapted = replica.normalization()
-        validates = link.is_site and _validation.has_data(fit)
+        validates = link.is_site and fit["validation_data"] is not None
         self._strategy = strategy = _session.begin(
             replica,
             choose(link, average_obstacle=None, gradients_obstacle="Keras runs its own optimizers"),

@@ -2,8 +2,8 @@
 
 import contextlib
 import sys
+import traceback
 from collections.abc import Iterator
-from types import FrameType
 from typing import Any
 
 import keras
@@ -30,22 +30,15 @@ def check_support() -> None:
         )
 
 
-def _callers() -> Iterator[FrameType]:
-    frame: FrameType | None = sys._getframe(1)
-    while frame is not None:
-        yield frame
-        frame = frame.f_back
-
-
 def calling_list() -> Any:
     """Returns the `CallbackList` that is calling a callback, or None."""
-    owners = (frame.f_locals.get("self") for frame in _callers())
+    owners = (frame.f_locals.get("self") for frame, _ in traceback.walk_stack(sys._getframe()))
     return next((owner for owner in owners if isinstance(owner, keras.callbacks.CallbackList)), None)
 
 
 def fit_locals() -> dict[str, Any]:
     """Returns the local variables of the `fit` that is calling a callback."""
-    for frame in _callers():
+    for frame, _ in traceback.walk_stack(sys._getframe()):
         if frame.f_code.co_name == "fit" and "epoch_iterator" in frame.f_locals:
             return dict(frame.f_locals)
     raise refused(

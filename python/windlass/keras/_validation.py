@@ -8,11 +8,6 @@ from ._internals import attach_state
 from ._replica import KerasReplica, to_numpy
 
 
-def has_data(fit: Mapping[str, Any]) -> bool:
-    """Whether a call of `fit` with these local variables validates."""
-    return fit["validation_data"] is not None
-
-
 def evaluate(replica: KerasReplica, fit: Mapping[str, Any]) -> tuple[dict[str, float], int]:
     """Returns the metrics and the number of examples, and leaves the training metrics as they were."""
     model = replica.model

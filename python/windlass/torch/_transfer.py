@@ -51,7 +51,7 @@ class Download:
             else:
                 # PyTorch would conjugate or negate on the host, before the copy has arrived.
                 self._copies.append(pinned.copy_(source.resolve_conj().resolve_neg(), non_blocking=True))
-        self._events = list(_record_events(tensors).values())
+        self._events = [_current_stream(device).record_event() for device in _asynchronous_devices(tensors)]
 
     def is_done(self) -> bool:
         """Whether `wait` would return at once."""
@@ -216,10 +216,6 @@ def _staging_for(tensors: Sequence[Tensor]) -> Iterator[Tensor | None]:
 
 def _dense_bytes(tensor: Tensor) -> int:
     return tensor.numel() * tensor.element_size()
-
-
-def _record_events(tensors: Iterable[Tensor]) -> dict[torch.device, Any]:
-    return {device: _current_stream(device).record_event() for device in _asynchronous_devices(tensors)}
 
 
 def _devices_with_streams(tensors: Iterable[Tensor]) -> list[torch.device]:
