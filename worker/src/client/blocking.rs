@@ -423,8 +423,7 @@ impl BlockingClient {
     /// # Errors
     /// See [`Client::result`].
     pub fn wait_for_all(&mut self) -> Result<(), ClientError> {
-        let inner = reclaim_client(&mut self.slot, &self.driver)?;
-        self.driver.drive(inner.interrupt.race(inner.client.wait_for_all()))
+        self.drive_until_interrupted(|client| client.wait_for_all())
     }
 
     /// The blocking version of [`Client::drop_out`].
@@ -481,8 +480,7 @@ impl BlockingClient {
         metrics: Vec<(String, f64)>,
         is_final: bool,
     ) -> Result<(), ClientError> {
-        let inner = reclaim_client(&mut self.slot, &self.driver)?;
-        self.driver.drive(inner.interrupt.race(inner.client.report_validation(examples, metrics, is_final)))
+        self.drive_until_interrupted(|client| client.report_validation(examples, metrics, is_final))
     }
 
     /// Like [`Client::local_steps`], but returns `None` during a background exchange.
@@ -664,6 +662,18 @@ impl BlockingClient {
         self.spare_gradient = done.gradient;
         (self.clients, self.assigned) = (done.clients, done.assigned);
         done.result.map(|(next, _)| next)
+    }
+
+    /// Runs a request on the calling thread, until it completes or an interrupt ends it.
+    fn drive_until_interrupted<'a, T, F>(
+        &'a mut self,
+        request: impl FnOnce(&'a mut Client) -> F,
+    ) -> Result<T, ClientError>
+    where
+        F: Future<Output = Result<T, ClientError>>,
+    {
+        let inner = reclaim_client(&mut self.slot, &self.driver)?;
+        self.driver.drive(inner.interrupt.race(request(&mut inner.client)))
     }
 
     /// Moves the client into a task that runs `exchange` in the background.

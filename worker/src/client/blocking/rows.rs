@@ -5,7 +5,7 @@ use windlass_common::ids::TableId;
 use windlass_common::wire::RowGradients;
 use windlass_worker_core::collective::Gathered;
 
-use super::{BlockingClient, reclaim_client};
+use super::BlockingClient;
 use crate::client::error::ClientError;
 
 impl BlockingClient {
@@ -14,8 +14,7 @@ impl BlockingClient {
     /// # Errors
     /// The same as for the async version.
     pub fn lookup(&mut self, wanted: &[(TableId, &[u64])]) -> Result<Vec<Vec<f32>>, ClientError> {
-        let inner = reclaim_client(&mut self.slot, &self.driver)?;
-        self.driver.drive(inner.interrupt.race(inner.client.lookup(wanted)))
+        self.drive_until_interrupted(|client| client.lookup(wanted))
     }
 
     /// Attaches embedding row gradients to the next push. See
@@ -32,8 +31,7 @@ impl BlockingClient {
     /// # Errors
     /// The same as for the async version.
     pub fn update_rows(&mut self, gradients: Vec<RowGradients>, tag: &str) -> Result<Gathered, ClientError> {
-        let inner = reclaim_client(&mut self.slot, &self.driver)?;
-        self.driver.drive(inner.interrupt.race(inner.client.update_rows(gradients, tag)))
+        self.drive_until_interrupted(|client| client.update_rows(gradients, tag))
     }
 
     /// The blocking version of [`Client::fetch_table`](crate::client::Client::fetch_table).
@@ -41,8 +39,7 @@ impl BlockingClient {
     /// # Errors
     /// The same as for the async version.
     pub fn fetch_table(&mut self, table: TableId) -> Result<Vec<Table>, ClientError> {
-        let inner = reclaim_client(&mut self.slot, &self.driver)?;
-        self.driver.drive(inner.interrupt.race(inner.client.fetch_table(table)))
+        self.drive_until_interrupted(|client| client.fetch_table(table))
     }
 
     /// The blocking version of [`Client::publish_with_tables`](crate::client::Client::publish_with_tables).
@@ -55,7 +52,6 @@ impl BlockingClient {
         state: Option<&[&[u8]]>,
         tables: &Tables,
     ) -> Result<(), ClientError> {
-        let inner = reclaim_client(&mut self.slot, &self.driver)?;
-        self.driver.drive(inner.interrupt.race(inner.client.publish_with_tables(parameters, state, tables)))
+        self.drive_until_interrupted(|client| client.publish_with_tables(parameters, state, tables))
     }
 }

@@ -34,8 +34,7 @@ impl BlockingClient {
     /// # Errors
     /// The same as for the async version.
     pub fn reduce(&mut self, input: Reduce<'_>, out: &mut [f32], tag: &str) -> Result<Gathered, ClientError> {
-        let inner = reclaim_client(&mut self.slot, &self.driver)?;
-        self.driver.drive(inner.interrupt.race(inner.client.reduce(input, out, tag)))
+        self.drive_until_interrupted(|client| client.reduce(input, out, tag))
     }
 
     /// The blocking version of [`Client::gather`](crate::client::Client::gather).
@@ -48,8 +47,7 @@ impl BlockingClient {
         receivers: Option<&[WorkerId]>,
         tag: &str,
     ) -> Result<Gathered, ClientError> {
-        let inner = reclaim_client(&mut self.slot, &self.driver)?;
-        self.driver.drive(inner.interrupt.race(inner.client.gather(bytes, receivers, tag)))
+        self.drive_until_interrupted(|client| client.gather(bytes, receivers, tag))
     }
 
     /// The blocking version of [`Client::residuals`](crate::client::Client::residuals).
@@ -75,8 +73,7 @@ impl BlockingClient {
     /// # Errors
     /// The same as for the async version.
     pub fn publish(&mut self, parameters: &[&[f32]], state: Option<&[&[u8]]>) -> Result<(), ClientError> {
-        let inner = reclaim_client(&mut self.slot, &self.driver)?;
-        self.driver.drive(inner.interrupt.race(inner.client.publish(parameters, state)))
+        self.drive_until_interrupted(|client| client.publish(parameters, state))
     }
 
     /// The blocking version of [`Client::fetch`](crate::client::Client::fetch).
@@ -88,8 +85,7 @@ impl BlockingClient {
         parameters: Option<&mut [f32]>,
         with_state: bool,
     ) -> Result<Vec<u8>, ClientError> {
-        let inner = reclaim_client(&mut self.slot, &self.driver)?;
-        self.driver.drive(inner.interrupt.race(inner.client.fetch(parameters, with_state)))
+        self.drive_until_interrupted(|client| client.fetch(parameters, with_state))
     }
 
     /// The blocking version of [`Client::fetch_changes`](crate::client::Client::fetch_changes).
@@ -101,8 +97,7 @@ impl BlockingClient {
         parameters: &mut [f32],
         with_state: bool,
     ) -> Result<(Vec<u8>, Vec<bool>), ClientError> {
-        let inner = reclaim_client(&mut self.slot, &self.driver)?;
-        self.driver.drive(inner.interrupt.race(inner.client.fetch_changes(parameters, with_state)))
+        self.drive_until_interrupted(|client| client.fetch_changes(parameters, with_state))
     }
 
     /// Calls [`Client::declare_constants`](crate::client::Client::declare_constants) on the underlying client.
@@ -134,8 +129,7 @@ impl BlockingClient {
     /// # Errors
     /// The same as for the async version.
     pub fn finish_training(&mut self, index: u32, report: WorkerReport) -> Result<(), ClientError> {
-        let inner = reclaim_client(&mut self.slot, &self.driver)?;
-        self.driver.drive(inner.interrupt.race(inner.client.finish_training(index, report)))
+        self.drive_until_interrupted(|client| client.finish_training(index, report))
     }
 
     /// The blocking version of [`Client::begin_training`](crate::client::Client::begin_training).
@@ -143,8 +137,7 @@ impl BlockingClient {
     /// # Errors
     /// The same as for the async version.
     pub fn begin_training(&mut self, index: u32, report: WorkerReport) -> Result<(), ClientError> {
-        let inner = reclaim_client(&mut self.slot, &self.driver)?;
-        self.driver.drive(inner.interrupt.race(inner.client.begin_training(index, report)))
+        self.drive_until_interrupted(|client| client.begin_training(index, report))
     }
 
     /// The blocking version of [`Client::post`](crate::client::Client::post).
@@ -152,8 +145,7 @@ impl BlockingClient {
     /// # Errors
     /// The same as for the async version.
     pub fn post(&mut self, key: &str, value: &[u8]) -> Result<Vec<Option<Vec<u8>>>, ClientError> {
-        let inner = reclaim_client(&mut self.slot, &self.driver)?;
-        self.driver.drive(inner.interrupt.race(inner.client.post(key, value)))
+        self.drive_until_interrupted(|client| client.post(key, value))
     }
 
     /// The blocking version of [`Client::reach`](crate::client::Client::reach).
@@ -161,8 +153,7 @@ impl BlockingClient {
     /// # Errors
     /// The same as for the async version.
     pub fn reach(&mut self, milestone: Milestone) -> Result<(), ClientError> {
-        let inner = reclaim_client(&mut self.slot, &self.driver)?;
-        self.driver.drive(inner.interrupt.race(inner.client.reach(milestone)))
+        self.drive_until_interrupted(|client| client.reach(milestone))
     }
 
     /// The blocking version of [`Client::report_step`](crate::client::Client::report_step).
@@ -188,8 +179,7 @@ impl BlockingClient {
     /// # Errors
     /// The same as for the async version.
     pub fn define_model(&mut self, variables: Vec<ModelVariable>) -> Result<(), ClientError> {
-        let inner = reclaim_client(&mut self.slot, &self.driver)?;
-        self.driver.drive(inner.interrupt.race(inner.client.define_model(variables)))
+        self.drive_until_interrupted(|client| client.define_model(variables))
     }
 
     /// Sets the learning rate for later pushes. See [`Client::set_rate`](crate::client::Client::set_rate).
