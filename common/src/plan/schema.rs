@@ -41,7 +41,7 @@ pub struct Schema {
     pub scale: Option<FeatureScale>,
     /// Whether `scale` is provisional, because it reflects only the data of the process that created the
     /// plan. If so, it is recomputed from all data owners before the run begins.
-    #[serde(skip_serializing_if = "is_no")]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub to_be_pooled: bool,
     /// Present if the data are ratings, which have no classes or features.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -55,10 +55,6 @@ pub struct Schema {
     /// Present if the features are hashed, and the rows are streamed from their files.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hashed: Option<HashedSchema>,
-}
-
-fn is_no(is: &bool) -> bool {
-    !*is
 }
 
 /// The character that separates the integer and fractional parts of a number.
@@ -222,18 +218,11 @@ impl Schema {
         let inputs: usize = self.features.iter().map(|column| self.width(column)).sum();
         let missing = self.missing.as_deref().unwrap_or_default();
         if !missing.is_empty() && missing.len() != inputs {
-            let found = missing.len().to_string();
-            let possible = format!("specify one for each of the {inputs} features");
-            return Err(PlanError::Range {
-                flag: "the number of fill values for missing features",
-                found,
-                possible,
-            });
+            let hint = format!("specify one for each of the {inputs} features");
+            return PlanError::range("the number of fill values for missing features", missing.len(), hint);
         }
         let Some(FeatureScale { means, deviations }) = &self.scale else { return Ok(()) };
-        let reject = |found: String, possible: &str| {
-            Err(PlanError::Range { flag: "the feature scale", found, possible: possible.into() })
-        };
+        let reject = |found: String, hint: &str| PlanError::range("the feature scale", found, hint);
         if means.len() != deviations.len() || (!self.features.is_empty() && means.len() != inputs) {
             return reject(
                 format!("a list of {} means", means.len()),

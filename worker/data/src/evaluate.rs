@@ -37,14 +37,12 @@ pub fn evaluate_model(
     // The cast is safe, because loading rejects datasets with more than `u32::MAX` examples.
     let examples = dataset.len() as u32;
     let chunk = u32::try_from(chunk).unwrap_or(u32::MAX).max(1);
-    let mut start = 0;
-    while start < examples {
+    for start in (0..examples).step_by(chunk as usize) {
         let end = examples.min(start.saturating_add(chunk));
         indices.clear();
         indices.extend(start..end);
         dataset.gather(&indices, &mut buffer);
         sum += model.score(parameters, buffer.batch());
-        start = end;
     }
     sum
 }
