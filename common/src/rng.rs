@@ -72,13 +72,6 @@ pub enum RngPurpose<'a> {
         /// The step or round, from 0.
         step: u64,
     },
-    /// The stochastic rounding of a variable's parameters in a server's reply.
-    ValuesRounding {
-        /// The variable.
-        variable: u32,
-        /// The version of the parameters.
-        version: u64,
-    },
     /// How long an emulated step takes.
     StepTime {
         /// The worker.
@@ -121,7 +114,6 @@ impl RngPurpose<'_> {
             Self::PushRounding { source, variable, step } => {
                 (b"pushroun", u64::from(source) << 32 | u64::from(variable), step)
             }
-            Self::ValuesRounding { variable, version } => (b"valround", u64::from(variable), version),
             Self::StepTime { worker, step } => (b"steptime", u64::from(worker), step),
             Self::Delivery => (b"delivery", 0, 0),
             Self::Link { link } => (b"link\0\0\0\0", link, 0),
@@ -261,9 +253,6 @@ mod tests {
             RngPurpose::PushRounding { source: 1, variable: 0, step: 0 },
             RngPurpose::PushRounding { source: 0, variable: 1, step: 0 },
             RngPurpose::PushRounding { source: 0, variable: 0, step: 1 },
-            RngPurpose::ValuesRounding { variable: 0, version: 0 },
-            RngPurpose::ValuesRounding { variable: 1, version: 0 },
-            RngPurpose::ValuesRounding { variable: 0, version: 1 },
             RngPurpose::Delivery,
             RngPurpose::Link { link: 0 },
             RngPurpose::Link { link: 1 },
@@ -276,7 +265,7 @@ mod tests {
         .to_vec();
         first.sort_unstable();
         first.dedup();
-        assert_eq!(first.len(), 32);
+        assert_eq!(first.len(), 29);
     }
 
     #[test]

@@ -40,5 +40,4 @@ pub use run::process::evaluates_rows_on_demand;
 pub use runtime::PEER_IDLE_TIMEOUT;
 pub use server::{ServerOptions, ServerRole, serve, serve_with_idle_timeout};
 pub use shard::update_pool::UpdatePool;
-pub use windlass_common::records::CurvePoint;
 pub use windlass_ps_core::shard::{SNAPSHOT_BUDGET_BYTES, SNAPSHOTS_MAX, SNAPSHOTS_MIN};

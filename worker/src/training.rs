@@ -1,8 +1,8 @@
 //! The built-in training loop: pull the parameters, take a batch, compute its gradient, and push it.
 //!
-//! `train` and `train_with` join a run as `TrainingOptions` specifies, check the model and the data against
-//! the plan, and run the loop for the plan's mode. The calling thread computes while another thread performs
-//! the network I/O.
+//! `train_as_site` and `train_with` join a run as `TrainingOptions` specifies, check the model and the data
+//! against the plan, and run the loop for the plan's mode. The calling thread computes while another thread
+//! performs the network I/O.
 //!
 //! `BatchLoader` derives each batch from the seed, the worker, its assigned clients and the step, so a
 //! repeated step gets the same batch. A gradient whose loss is not finite is never pushed.
@@ -40,21 +40,11 @@ pub struct TrainingOptions {
     pub data: Option<PathBuf>,
 }
 
-/// Trains the built-in model that the plan specifies, in the same way as [`train_with`].
+/// Trains the built-in model that the plan specifies, in the same way as [`train_with`], with a site's own rules for its
+/// data.
 ///
 /// # Errors
 /// In the same cases as [`train_with`].
-pub fn train(
-    options: TrainingOptions,
-    interrupted: impl Future<Output = ()> + Send + 'static,
-) -> Result<(), Failure> {
-    train_as_site(options, &SiteDataOptions::default(), interrupted)
-}
-
-/// Trains like [`train`], with a site's own rules for its data.
-///
-/// # Errors
-/// In the same cases as [`train`].
 pub fn train_as_site(
     options: TrainingOptions,
     site: &SiteDataOptions,
@@ -63,11 +53,11 @@ pub fn train_as_site(
     run_worker(options, site, interrupted, built_in_task, |_| Ok(()))
 }
 
-/// Trains like [`train`] in a fedavg run, and returns the plan and the final parameters. Returns `None` if
-/// this worker left the run early.
+/// Trains like [`train_as_site`] in a fedavg run, and returns the plan and the final parameters. Returns
+/// `None` if this worker left the run early.
 ///
 /// # Errors
-/// In the same cases as [`train`], and if the run's mode is not fedavg.
+/// In the same cases as [`train_as_site`], and if the run's mode is not fedavg.
 pub fn train_and_fetch(
     options: TrainingOptions,
     interrupted: impl Future<Output = ()> + Send + 'static,
@@ -330,10 +320,6 @@ impl<'a> BatchLoader<'a> {
     }
 }
 
-/// The text that the error message contains when the loss is not finite. To detect that failure, use
-/// [`FailureKind::Diverged`].
-pub const DIVERGED: &str = "training diverged";
-
 /// Checks that the loss is finite.
 ///
 /// # Errors
@@ -348,7 +334,7 @@ pub(crate) fn check_loss(loss: f32, step: Step) -> Result<(), Failure> {
 /// Creates the failure for a loss or update that is not finite. `flag` is the learning rate flag that the
 /// hint suggests lowering.
 pub(crate) fn divergence_failure(symptom: &str, flag: &str) -> Failure {
-    Failure::new(Exit::Run, format!("{DIVERGED}: {symptom}"))
+    Failure::new(Exit::Run, format!("training diverged: {symptom}"))
         .with_kind(FailureKind::Diverged)
         .with_hint(format!("lower `{flag}`"))
 }

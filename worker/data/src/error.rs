@@ -61,8 +61,6 @@ pub enum DataError {
         "{} line {line}: label {found} does not occur in {whose}, whose classes are {known}", file.display()
     )]
     UnknownLabel { file: PathBuf, line: u64, found: String, whose: String, known: String },
-    #[error("{} line {line}: the label is empty", file.display())]
-    NoLabel { file: PathBuf, line: u64 },
     #[error(
         "{} line {line}: label {found} exceeds the limit of {CLASSES_MAX} classes; hint: for \
          regression, pass `--task regression`", file.display()
@@ -70,8 +68,6 @@ pub enum DataError {
     TooManyClasses { file: PathBuf, line: u64, found: String },
     #[error("{}: column {column} holds the labels, so it cannot also identify clients", file.display())]
     GroupIsLabel { file: PathBuf, column: String },
-    #[error("{} line {line}: column {column} is empty", file.display())]
-    NoGroup { file: PathBuf, line: u64, column: String },
     #[error(
         "{} line {line}: value {found} of column {column} exceeds the limit of {GROUPS_MAX} clients", file.display()
     )]

@@ -68,8 +68,8 @@ pub use partition::{FeatureNoise, partition_iid};
 pub use partitioned::PartitionedDataset;
 pub use pipe::{is_pipe, save_pipe};
 pub use planned::{
-    infer_columns, infer_parts, infer_table, load_for_plan, load_test_examples, load_unlabeled_with_ids,
-    partition_for_plan, partition_for_worker,
+    infer_parts, load_for_plan, load_test_examples, load_unlabeled_with_ids, partition_for_plan,
+    partition_for_worker,
 };
 pub use preload::{Preload, load_with_preload};
 pub use scaling::Scaling;
@@ -345,28 +345,11 @@ impl Data {
 /// # Errors
 /// If a file is missing or invalid. The error names the file, what it contains and what was expected.
 pub fn load(path: &Path) -> Result<Data, DataError> {
-    load_with_columns(path, LABEL_COLUMN, None)
-}
-
-/// Like [`load`], but reads CSV labels from `label_column`. If `group_column` is given, it identifies the
-/// client that owns each training example.
-///
-/// The group column holds text or integers and is not a feature. It provides the [`Groups`] of the training
-/// examples. A test file may omit it.
-///
-/// # Errors
-/// If a file is missing or invalid, or a group column is requested for IDX files. The error names the file,
-/// what it contains and what was expected.
-pub fn load_with_columns(
-    path: &Path,
-    label_column: &str,
-    group_column: Option<&str>,
-) -> Result<Data, DataError> {
     load_with_options(
         path,
         ColumnOptions {
-            label: label_column,
-            group: group_column,
+            label: LABEL_COLUMN,
+            group: None,
             carried: None,
             schema: &Schema::default(),
             merges_numeric_labels: true,
@@ -522,8 +505,15 @@ mod tests {
         assert!(error(directory.path()).contains("no test.csv in "));
         std::fs::rename(directory.path().join("train.csv"), directory.path().join("test.csv")).unwrap();
         assert!(error(directory.path()).contains("no train.csv in "));
-        let columns =
-            load_with_columns(Path::new(MNIST), LABEL_COLUMN, Some("writer")).unwrap_err().to_string();
+        let grouped = ColumnOptions {
+            label: LABEL_COLUMN,
+            group: Some("writer"),
+            carried: None,
+            schema: &Schema::default(),
+            merges_numeric_labels: true,
+            skips_missing_labels: true,
+        };
+        let columns = load_with_options(Path::new(MNIST), grouped).unwrap_err().to_string();
         assert!(columns.contains("mnist contains IDX files, which have no column writer; "), "{columns}");
     }
 }

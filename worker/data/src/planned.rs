@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use windlass_common::ids::WorkerId;
 use windlass_common::plan::{Partition, Plan};
 
-use super::inference::{Extent, Inference, InferredColumn, infer};
+use super::inference::{Extent, Inference, infer};
 use super::partition::{ClientPartitions, DataPartitionError, hold_out, partition_dataset};
 use super::{
     ColumnOptions, Data, DataError, Dataset, PartitionedDataset, TextFiles, idx, load_with_options, table,
@@ -37,28 +37,11 @@ pub fn load_for_plan(plan: &Plan, path: &Path) -> Result<Data, DataError> {
     apply_validation_split(load_with_options(path, ColumnOptions::from_plan(plan))?, plan.data.validation)
 }
 
-/// Infers the types of the feature columns from a file, or from the training files in a directory. Columns for which
+/// Infers the types of the label and the feature columns from the start or the whole of some files. Columns for which
 /// the plan lists categories are omitted.
 ///
 /// # Errors
-/// If the file is malformed, or lacks a column that the plan names.
-pub fn infer_columns(plan: &Plan, path: &Path) -> Result<Vec<InferredColumn>, DataError> {
-    let files = TextFiles::find(path, None)?.map_or_else(|| vec![path.to_owned()], |files| files.train);
-    Ok(infer_parts(plan, &files, Extent::Whole)?.columns)
-}
-
-/// Like [`infer_columns`], for the start or the whole of one file, and including its label.
-///
-/// # Errors
-/// In the same cases as [`infer_columns`].
-pub fn infer_table(plan: &Plan, file: &Path, extent: Extent) -> Result<Inference, DataError> {
-    infer_parts(plan, &[file.to_owned()], extent)
-}
-
-/// Like [`infer_table`], for the rows of several files.
-///
-/// # Errors
-/// In the same cases as [`infer_columns`].
+/// If a file is malformed, or lacks a column that the plan names.
 pub fn infer_parts(plan: &Plan, files: &[PathBuf], extent: Extent) -> Result<Inference, DataError> {
     infer(files, ColumnOptions::from_plan(plan), extent)
 }
@@ -77,7 +60,7 @@ pub fn load_test_examples(plan: &Plan, path: &Path) -> Result<Dataset, DataError
     table::load_all(&TextFiles::of_test(path)?, ColumnOptions::from_plan(plan))
 }
 
-/// Like [`load_unlabeled`], but also returns the cells of the column with this name or position.
+/// Loads examples that need no labels, and returns them with the cells of the column with this name or position.
 ///
 /// # Errors
 /// In the same cases as [`load_for_plan`].

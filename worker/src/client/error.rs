@@ -56,8 +56,6 @@ pub enum ClientError {
     WrongRole { expected: &'static str, found: Role },
     #[error("the buffer has {found} elements, but the model has {expected} parameters")]
     Length { expected: usize, found: usize },
-    #[error("variable {name} has {found} elements, but the plan specifies {expected}")]
-    VariableLength { name: String, expected: usize, found: usize },
     #[error("the coordinator needs the feature statistics of this worker's data first")]
     AskedForData { plan: String },
     #[error(

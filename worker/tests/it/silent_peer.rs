@@ -16,9 +16,10 @@ use windlass_common::wire::{
 use windlass_transport::quic_config::{self, quinn};
 use windlass_transport::{Connection, Limits};
 use windlass_worker::client::{BlockingClient, Client, ClientError, JoinOptions, OverlappedPush, Timeouts};
+use windlass_worker::data::SiteDataOptions;
 use windlass_worker::models::Model;
 use windlass_worker::observer::{Observer, SnapshotReader, StatusStream};
-use windlass_worker::training::{TrainingOptions, train, train_and_fetch, train_with};
+use windlass_worker::training::{TrainingOptions, train_and_fetch, train_as_site, train_with};
 
 use crate::scripted::{ScriptedRun, ServerStream, frame_bytes};
 
@@ -566,9 +567,10 @@ fn blocking_client_cases() -> Vec<Case> {
             };
             with_blocking_client(start_mock(Heartbeats, MockShard::Mute), close).await
         }),
-        case(&["train", "train_as_site"], "a coordinator that is mute", COORDINATOR_SILENT, async {
+        case(&["train_as_site"], "a coordinator that is mute", COORDINATOR_SILENT, async {
             let scene = start_mock(Mute, MockShard::Mute);
-            let wait = move || train(options(&scene), pending()).unwrap_err().to_string();
+            let site = SiteDataOptions::default();
+            let wait = move || train_as_site(options(&scene), &site, pending()).unwrap_err().to_string();
             tokio::task::spawn_blocking(wait).await.unwrap()
         }),
         case(&["train_and_fetch"], "a coordinator that is mute", COORDINATOR_SILENT, async {

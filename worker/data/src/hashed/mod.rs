@@ -103,15 +103,8 @@ impl ExampleSource {
         Ok(Vec::from_iter(unlabeled.warning()))
     }
 
-    /// Returns a random sample of at most `limit` examples, and the number of all examples.
-    ///
-    /// # Errors
-    /// As [`Self::read`].
-    pub fn sample(&self, plan: &Plan, limit: usize) -> Result<(SparseBatch, u64), DataError> {
-        self.sample_with_warnings(plan, limit).map(|(sample, count, _)| (sample, count))
-    }
-
-    /// Like [`Self::sample`], but also returns the warnings of [`Self::read`].
+    /// Returns a random sample of at most `limit` examples, the number of all examples, and the warnings of
+    /// [`Self::read`].
     ///
     /// # Errors
     /// As [`Self::read`].

@@ -81,7 +81,8 @@ fn the_parts_and_the_held_out_rows_cover_the_files_once() {
             all.extend_from_slice(first);
         }
         for split in [Split::Test, Split::Validation] {
-            let (held, _) = ExampleSource::HeldOut(path.to_owned(), split).sample(&plan, 250).unwrap();
+            let (held, ..) =
+                ExampleSource::HeldOut(path.to_owned(), split).sample_with_warnings(&plan, 250).unwrap();
             all.extend(held.labels().iter().map(|&label| label as u32));
         }
         orders.push(all.clone());

@@ -89,15 +89,12 @@ fn all_families_read_the_examples_of_the_csv_file() {
     assert_eq!(crate::load(&parquet).unwrap().fingerprint(), crate::load(&csv).unwrap().fingerprint());
     assert_eq!(streamed(&parquet), streamed(&csv));
     let columns = RatingColumns { rating: Some("label".into()), ..RatingColumns::default() };
-    let expected = Ratings::read(&csv, &columns).unwrap();
+    let read = |file: &Path| Ratings::read_parts(&[file.to_owned()], &columns).unwrap().0;
+    let expected = read(&csv);
     assert_eq!(expected.values, Vec::from_iter((0..ROWS).filter_map(label).map(|label| label as f32)));
     for codec in ["uncompressed", "snappy", "gzip(1)", "zstd(1)", "lz4_raw", "brotli(1)"] {
         write_tables(directory.path(), codec.parse().unwrap());
-        assert_eq!(
-            Ratings::read(&parquet, &columns).unwrap().fingerprint(),
-            expected.fingerprint(),
-            "{codec}"
-        );
+        assert_eq!(read(&parquet).fingerprint(), expected.fingerprint(), "{codec}");
     }
 }
 

@@ -39,14 +39,6 @@ pub struct Ratings {
 }
 
 impl Ratings {
-    /// Reads all ratings of a file.
-    ///
-    /// # Errors
-    /// If the file is malformed or has no ratings.
-    pub fn read(file: &Path, columns: &RatingColumns) -> Result<Self, DataError> {
-        Ok(Self::read_parts(&[file.to_owned()], columns)?.0)
-    }
-
     /// Reads all ratings of some files, and returns warnings about the rows that were skipped. `columns` are those of
     /// the first file.
     ///
@@ -181,18 +173,11 @@ pub enum TestRatings {
 }
 
 impl TestRatings {
-    /// Returns the test ratings, reading them from their file if necessary.
+    /// Returns the test ratings, reading them from their file if necessary, and warnings about the rows that were
+    /// skipped.
     ///
     /// # Errors
-    /// In the same cases as [`Ratings::read`].
-    pub fn load(self) -> Result<Ratings, DataError> {
-        Ok(self.load_with_warnings()?.0)
-    }
-
-    /// Like [`Self::load`], but also returns warnings about the rows that were skipped.
-    ///
-    /// # Errors
-    /// In the same cases as [`Ratings::read`].
+    /// In the same cases as [`Ratings::read_parts`].
     pub fn load_with_warnings(self) -> Result<(Ratings, Vec<String>), DataError> {
         match self {
             Self::HeldOut(ratings) => Ok((ratings, Vec::new())),

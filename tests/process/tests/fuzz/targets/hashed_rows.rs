@@ -5,7 +5,7 @@ use std::path::Path;
 
 use windlass_common::plan::{HashedSchema, Plan};
 use windlass_data::hashed::{ExampleSource, LabelKind, TrainingFiles, scan};
-use windlass_data::{ColumnKind, DataError, Extent, FileKind, InferredColumn, infer_table};
+use windlass_data::{ColumnKind, DataError, Extent, FileKind, InferredColumn, infer_parts};
 use windlass_models::SparseBatch;
 
 use crate::data_file;
@@ -37,7 +37,7 @@ fn read(file: &Path) -> Result<Option<SparseBatch>, DataError> {
     }
 
     TrainingFiles::new(&plan, file).verify().unwrap();
-    let (examples, count) = ExampleSource::Labeled(files).sample(&plan, usize::MAX).unwrap();
+    let (examples, count, _) = ExampleSource::Labeled(files).sample_with_warnings(&plan, usize::MAX).unwrap();
     assert_eq!(count, rows);
     let values = (0..examples.len()).flat_map(|row| examples.features(row)).map(|(_, value)| value);
     assert!(values.chain(examples.labels().iter().copied()).all(f32::is_finite), "{examples:?}");
@@ -48,7 +48,9 @@ fn plan_features(file: &Path) -> Result<Plan, DataError> {
     let (mut plan, kind) = data_file::plan_for(file)?;
     let mut hashed = HashedSchema { libsvm: kind == FileKind::Libsvm, ..HashedSchema::default() };
     if !hashed.libsvm {
-        for InferredColumn { name, kind, .. } in infer_table(&plan, file, Extent::Sample)?.columns {
+        for InferredColumn { name, kind, .. } in
+            infer_parts(&plan, &[file.to_owned()], Extent::Sample)?.columns
+        {
             if kind == ColumnKind::Numeric {
                 hashed.numeric.insert(name.clone(), [0.0, 1.0]);
             }

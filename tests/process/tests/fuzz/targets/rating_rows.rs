@@ -19,7 +19,7 @@ pub(crate) fn examples() -> Vec<Vec<u8>> {
 
 pub(crate) fn check(input: &[u8]) -> bool {
     data_file::check(input, |file| {
-        let ratings = Ratings::read(file, &RatingColumns::default())?;
+        let (ratings, _) = Ratings::read_parts(&[file.to_owned()], &RatingColumns::default())?;
         assert_eq!([ratings.users.len(), ratings.items.len()], [ratings.values.len(); 2]);
         assert!(ratings.scale().deviation.is_finite());
         Ok(ratings.fingerprint())
