@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use windlass_common::plan::Plan;
+use windlass_common::records::PushCpuCosts;
 
-use crate::PushCpuCosts;
 use crate::costs::has_limit;
 
 /// A cache entry with the measured costs of a push.

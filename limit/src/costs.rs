@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use windlass_common::kernels::floats::AlignedFloats;
 use windlass_common::layout::Layout;
-use windlass_common::plan::{Mode, Plan};
+use windlass_common::plan::Plan;
 use windlass_common::records::PushCpuCosts;
 use windlass_worker::should_stream_push;
 
@@ -176,7 +176,5 @@ fn repetitions_for(took: Duration) -> u64 {
 /// local steps between pushes, if the step time is emulated, or if the model has embedding tables.
 pub fn has_limit(plan: &Plan) -> bool {
     let is_emulated = plan.heterogeneity.step_time.is_some();
-    !is_emulated
-        && !plan.has_tables()
-        && !matches!(plan.mode, Mode::Fedavg(_) | Mode::Fedbuff { .. } | Mode::Fedasync { .. })
+    !is_emulated && !plan.has_tables() && plan.mode.local().is_none()
 }

@@ -19,5 +19,4 @@ pub use cache::{CachedCosts, cache_path, load_costs, save_costs};
 pub use costs::{has_limit, links_pushes_per_s, measure, measure_combined_throughput};
 pub use cpu::cpu_time;
 pub use timing::{ExchangeTimes, measure_concurrently};
-pub use windlass_common::records::PushCpuCosts;
 pub use wire::{PayloadSizes, resident_buffer};

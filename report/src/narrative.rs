@@ -6,7 +6,10 @@
 use std::collections::BTreeSet;
 
 use crate::data::{Comparison, EvaluationSet, LearningRateChoice, Outcome};
-use crate::format::{Unit, compact_number, format_mean, format_value, join_list, pluralize, with_commas};
+use crate::format::{
+    self, Unit, compact_number, format_mean, format_value, join_list, percent, pluralize, with_commas,
+};
+use crate::html::axis::extent;
 use crate::metric::{describe_goal, format_metric, metric_label};
 use crate::series::{ClientTotals, Series, mean_client_accuracy, series};
 use crate::settings::collect_settings;
@@ -89,10 +92,7 @@ fn describe_traffic(all: &[Series]) -> String {
     let setup =
         setups.filter(|(setup, total)| *setup > NOTABLE_FRACTION * total).map(|it| it.0).reduce(f64::max);
     let setup = setup.map(|bytes| {
-        format!(
-            "includes up to {} for connecting and for the initial model",
-            format_value(Unit::Bytes, bytes)
-        )
+        format!("includes up to {} for connecting and for the initial model", format::bytes(bytes))
     });
     let overhead = all
         .iter()
@@ -181,8 +181,7 @@ fn describe_learning_rate_choice(choice: &LearningRateChoice) -> String {
 fn compare_with_baselines(comparison: &Comparison, all: &[Series]) -> Option<String> {
     let metric = &comparison.metric;
     let ends = all.iter().filter_map(|row| row.mean_at_end(|cost| cost.value(metric))).map(|mean| mean.value);
-    let (low, high) =
-        ends.fold((f64::INFINITY, f64::NEG_INFINITY), |(low, high), end| (low.min(end), high.max(end)));
+    let (low, high) = extent(ends);
     if comparison.baselines.is_empty() || !low.is_finite() {
         return None;
     }
@@ -211,9 +210,7 @@ fn describe_lost_work(row: &Series) -> Option<String> {
         return None;
     }
     let runs = pluralize(row.runs().len() as u64, "run");
-    let fraction = fraction.map_or(String::new(), |fraction| {
-        format!(", {} of the total", format_value(Unit::Fraction, fraction))
-    });
+    let fraction = fraction.map_or(String::new(), |fraction| format!(", {} of the total", percent(fraction)));
     let mut text = format!("Work lost in {} over {runs}: ", row.label);
     if asked == 0 {
         let noun = if pushes == 1 { "late push" } else { "late pushes" };
@@ -263,14 +260,14 @@ fn describe_idle_time(all: &[Series]) -> Option<String> {
     order.sort_by(|a, b| b.1.total_cmp(&a.1));
     let (most, least) = (order.first()?, order.last()?);
     if most.0.index == least.0.index {
-        return Some(format!("Workers were idle {} of the time.", format_value(Unit::Fraction, most.1)));
+        return Some(format!("Workers were idle {} of the time.", percent(most.1)));
     }
     Some(format!(
         "Worker idle time was highest in {} ({}) and lowest in {} ({}).",
         most.0.label,
-        format_value(Unit::Fraction, most.1),
+        percent(most.1),
         least.0.label,
-        format_value(Unit::Fraction, least.1)
+        percent(least.1)
     ))
 }
 

@@ -7,6 +7,7 @@ use crate::format::join_list;
 use crate::ranking::COST_MARGIN;
 use crate::series::Series;
 use crate::settings::row_names;
+use crate::statistics::mean;
 
 /// Returns one statement for each mode that has no row with overlap, although another mode has.
 pub(crate) fn describe_overlap(comparison: &Comparison, all: &[Series]) -> Vec<String> {
@@ -37,9 +38,8 @@ pub(crate) fn describe_overlap(comparison: &Comparison, all: &[Series]) -> Vec<S
 
 /// Overlap hides the shorter of waiting and computing, so both must be long enough to decide a ranking.
 fn could_gain(row: &Series) -> bool {
-    let idle =
-        Vec::from_iter(row.runs().iter().flat_map(|run| &run.idle_share).filter(|idle| idle.is_finite()));
-    (COST_MARGIN..1.0 - COST_MARGIN).contains(&(idle.iter().copied().sum::<f64>() / idle.len() as f64))
+    let idle = Vec::from_iter(row.runs().iter().flat_map(|run| &run.idle_share).copied());
+    mean(&idle).is_some_and(|idle| (COST_MARGIN..1.0 - COST_MARGIN).contains(&idle.value))
 }
 
 /// A row's mode, as `--modes` spells it.

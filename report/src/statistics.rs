@@ -50,11 +50,9 @@ pub fn confidence_interval(values: &[f64]) -> Option<(f64, f64)> {
     Some((mean, t_quantile(finite.len() - 1) * (variance / count).sqrt()))
 }
 
-/// Returns the two-sided 95% quantile of Student's t distribution, which is infinite for zero degrees of
-/// freedom.
+/// Returns the two-sided 95% quantile of Student's t distribution, for at least one degree of freedom.
 fn t_quantile(degrees_of_freedom: usize) -> f64 {
     match degrees_of_freedom {
-        0 => f64::INFINITY,
         1..=30 => T_QUANTILES_95[degrees_of_freedom - 1],
         // This is the Cornish-Fisher expansion around the normal quantile. Its error is below 0.0001 for 31
         // or more degrees of freedom.

@@ -6,7 +6,7 @@
 use windlass_common::metric::{ACCURACY, AUC, LOG_LOSS, LOSS, Metric};
 
 use crate::data::{Comparison, Cost, EvaluationSet, Outcome, RunResult};
-use crate::format::{Unit, format_mean, format_value, with_commas};
+use crate::format::{Unit, format_mean, format_value, percent, with_commas};
 use crate::metric::{describe_goal, format_metric, metric_label, unit_of};
 use crate::privacy;
 use crate::series::{ClientTotals, MISSING, Series, describe_outcome, mean_client_accuracy, series};
@@ -22,12 +22,12 @@ pub(crate) fn tables(comparison: &Comparison) -> Vec<Table> {
     let all_tables = [
         scaling_table(comparison, &all),
         cost_to_target_table(comparison, &all),
-        final_results_table(comparison, &all),
+        Some(final_results_table(comparison, &all)),
         Some(sites_table(comparison)),
-        settings_table(comparison, &all),
-        incomplete_runs_table(comparison, &all),
-        baselines_table(comparison),
-        lost_updates_table(comparison, &all),
+        Some(settings_table(comparison, &all)),
+        Some(incomplete_runs_table(comparison, &all)),
+        Some(baselines_table(comparison)),
+        Some(lost_updates_table(comparison, &all)),
     ];
     all_tables
         .into_iter()
@@ -122,7 +122,7 @@ fn scaling_table(comparison: &Comparison, all: &[Series]) -> Option<Table> {
 }
 
 /// The batch sizes, and every setting that is not the same in all rows.
-fn settings_table(comparison: &Comparison, all: &[Series]) -> Option<Table> {
+fn settings_table(comparison: &Comparison, all: &[Series]) -> Table {
     let shown = collect_settings(all)
         .into_iter()
         .filter(|setting| !setting.is_shared || setting.name.contains("batch"));
@@ -132,12 +132,12 @@ fn settings_table(comparison: &Comparison, all: &[Series]) -> Option<Table> {
     });
     let note = "A setting is unused, or off, in the rows that it does not list. The effective batch size is the number \
                 of examples per optimizer step. In federated modes, lr and optimizer are those of the clients.";
-    Some(Table {
+    Table {
         title: "Batch sizes, and settings that differ",
         columns: vec![Column::left("setting", 0), Column::left("values", 0)],
         rows: rows.collect(),
         notes: vec![note.to_owned()],
-    })
+    }
 }
 
 fn cost_to_target_table(comparison: &Comparison, all: &[Series]) -> Option<Table> {
@@ -193,7 +193,7 @@ fn cost_to_target_table(comparison: &Comparison, all: &[Series]) -> Option<Table
     })
 }
 
-fn final_results_table(comparison: &Comparison, all: &[Series]) -> Option<Table> {
+fn final_results_table(comparison: &Comparison, all: &[Series]) -> Table {
     let metrics = shown_metrics(comparison, &[ACCURACY, AUC, LOSS]);
     let ranking = &metrics[0];
     let mut others = vec![Column::left("completed", 0)];
@@ -246,15 +246,15 @@ fn final_results_table(comparison: &Comparison, all: &[Series]) -> Option<Table>
     if all.iter().any(Series::simulates_clients) {
         notes.push(SEPARATE_CLIENTS_NOTE.to_owned());
     }
-    Some(Table {
+    Table {
         title: "Final results",
         columns: columns(comparison, others),
         rows: all.iter().map(|one| row(one, cells(one))).collect(),
         notes,
-    })
+    }
 }
 
-fn incomplete_runs_table(comparison: &Comparison, all: &[Series]) -> Option<Table> {
+fn incomplete_runs_table(comparison: &Comparison, all: &[Series]) -> Table {
     let metric = comparison.shown_metric();
     let others = [
         Column::right("seed", 0),
@@ -282,15 +282,15 @@ fn incomplete_runs_table(comparison: &Comparison, all: &[Series]) -> Option<Tabl
             ));
         }
     }
-    Some(Table {
+    Table {
         title: "Runs that did not complete",
         columns: columns(comparison, others),
         rows,
         notes: Vec::new(),
-    })
+    }
 }
 
-fn baselines_table(comparison: &Comparison) -> Option<Table> {
+fn baselines_table(comparison: &Comparison) -> Table {
     let metric = &comparison.metric;
     let columns =
         vec![Column::left("baseline", 0), Column::right(metric_label(metric), 0), Column::left("note", 0)];
@@ -302,10 +302,10 @@ fn baselines_table(comparison: &Comparison) -> Option<Table> {
             baseline.note.clone(),
         ],
     });
-    Some(Table { title: "Baselines", columns, rows: rows.collect(), notes: Vec::new() })
+    Table { title: "Baselines", columns, rows: rows.collect(), notes: Vec::new() }
 }
 
-fn lost_updates_table(comparison: &Comparison, all: &[Series]) -> Option<Table> {
+fn lost_updates_table(comparison: &Comparison, all: &[Series]) -> Table {
     let is_federated = all.iter().any(Series::is_federated);
     let mut others = vec![
         Column::right("late pushes", 3),
@@ -331,11 +331,7 @@ fn lost_updates_table(comparison: &Comparison, all: &[Series]) -> Option<Table> 
     let rows = all.iter().filter(|one| has_lost_updates(one)).map(|one| {
         let (wasted, fraction) = one.wasted_examples();
         let late = one.runs().iter().map(|run| run.pushes_late).sum();
-        let mut cells = vec![
-            with_commas(late),
-            with_commas(wasted),
-            fraction.map_or("–".into(), |fraction| format_value(Unit::Fraction, fraction)),
-        ];
+        let mut cells = vec![with_commas(late), with_commas(wasted), percent(fraction.unwrap_or(f64::NAN))];
         if is_federated {
             cells.extend(client_cells(one));
         }
@@ -357,12 +353,12 @@ fn lost_updates_table(comparison: &Comparison, all: &[Series]) -> Option<Table> 
                 .to_owned(),
         );
     }
-    Some(Table {
+    Table {
         title: "Late and dropped updates",
         columns: columns(comparison, others),
         rows: rows.collect(),
         notes,
-    })
+    }
 }
 
 fn client_cells(one: &Series) -> Vec<String> {
@@ -371,9 +367,8 @@ fn client_cells(one: &Series) -> Vec<String> {
         return vec![String::new(); 9];
     }
     let requested: u64 = client_totals.iter().map(|totals| totals.requested).sum();
-    let fraction = |count: u64| {
-        format_value(Unit::Fraction, if requested == 0 { f64::NAN } else { count as f64 / requested as f64 })
-    };
+    let fraction =
+        |count: u64| percent(if requested == 0 { f64::NAN } else { count as f64 / requested as f64 });
     let total = |count: fn(&RunResult) -> u64| one.runs().iter().map(count).sum::<u64>();
     let abandoned = match total(|run| run.rounds) {
         0 => String::new(),

@@ -7,9 +7,6 @@ use crate::format::{Unit, compact_number, ellipsize, format_value};
 use crate::series::{Series, missing_rows_note};
 use crate::statistics::mean;
 
-/// The explanation in a caption for why a row has no bars.
-const NO_DATA_REASON: &str = "no completed run measured it";
-
 /// The bars of one row of the comparison.
 struct BarGroup<'a> {
     row: &'a Series<'a>,
@@ -36,24 +33,32 @@ impl Bar {
         let ends = extent(values.iter().copied().filter(|value| value.is_finite()));
         Some(Self { value, min_max: (values.len() > 1).then_some(ends), ..Self::default() })
     }
+
+    /// The highest value that the bar, its whisker or its background reaches.
+    fn end(&self) -> f64 {
+        self.background_value.unwrap_or(0.0).max(self.min_max.map_or(self.value, |ends| ends.1))
+    }
+}
+
+/// The rows that have bars, if any, and a sentence that names the others.
+fn bar_groups<'a>(
+    all: &'a [Series<'a>],
+    bars: fn(&Series) -> Vec<Bar>,
+) -> Option<(Vec<BarGroup<'a>>, String)> {
+    let (missing, groups): (Vec<_>, Vec<_>) =
+        all.iter().map(|row| BarGroup { row, bars: bars(row) }).partition(|group| group.bars.is_empty());
+    let note = missing_rows_note("no completed run measured it", missing.iter().map(|group| group.row));
+    (!groups.is_empty()).then_some((groups, note))
 }
 
 /// Draws each worker's idle fraction, if any run measured it.
 pub(crate) fn idle_figure(all: &[Series]) -> Option<Figure> {
-    let group = |row| BarGroup { row, bars: idle_bars(row) };
-    let groups: Vec<BarGroup> = all.iter().map(group).filter(|group| !group.bars.is_empty()).collect();
-    if groups.is_empty() {
-        return None;
-    }
+    let (groups, note) = bar_groups(all, idle_bars)?;
     let caption = "Each bar is one worker, with worker 0 at the top. It shows the fraction of time spent waiting for \
                    servers or other workers, averaged over seeds; the whisker spans the minimum and maximum. Shorter \
                    is better. A short bar among long ones is a straggler that the other workers wait for.";
-    let caption = format!(
-        "{caption}{}",
-        missing_rows_note(NO_DATA_REASON, all.iter().filter(|row| idle_bars(row).is_empty()))
-    );
     let draw = |canvas: &Canvas| draw_groups(canvas, &groups, "idle time (%)", 100.0);
-    Some(Figure::new("Idle time per worker", Vec::new(), caption, draw))
+    Some(Figure::new("Idle time per worker", Vec::new(), format!("{caption}{note}"), draw))
 }
 
 fn idle_bars(row: &Series) -> Vec<Bar> {
@@ -69,23 +74,13 @@ fn idle_bars(row: &Series) -> Vec<Bar> {
 
 /// Draws the staleness of applied pushes, if any run completed.
 pub(crate) fn staleness_figure(all: &[Series]) -> Option<Figure> {
-    let group = |row| BarGroup { row, bars: staleness_bar(row).into_iter().collect() };
-    let groups: Vec<BarGroup> = all.iter().map(group).filter(|group| !group.bars.is_empty()).collect();
-    if groups.is_empty() {
-        return None;
-    }
-    let longest =
-        |bar: &Bar| bar.background_value.unwrap_or(0.0).max(bar.min_max.map_or(bar.value, |ends| ends.1));
-    let high = groups.iter().flat_map(|group| &group.bars).map(longest).fold(1.0, f64::max);
+    let (groups, note) = bar_groups(all, |row| Vec::from_iter(staleness_bar(row)))?;
+    let high = groups.iter().flat_map(|group| &group.bars).map(Bar::end).fold(1.0, f64::max);
     let caption = "Staleness is the number of model updates between the parameters that a gradient was computed on and \
                    the parameters that it was applied to. The dark bar and the first number are the mean; the light \
                    bar and the second number are the 95th percentile. Both are averaged over seeds.";
-    let caption = format!(
-        "{caption}{}",
-        missing_rows_note(NO_DATA_REASON, all.iter().filter(|row| staleness_bar(row).is_none()))
-    );
     let draw = |canvas: &Canvas| draw_groups(canvas, &groups, "staleness (versions)", high);
-    Some(Figure::new("Staleness of applied pushes", Vec::new(), caption, draw))
+    Some(Figure::new("Staleness of applied pushes", Vec::new(), format!("{caption}{note}"), draw))
 }
 
 fn staleness_bar(row: &Series) -> Option<Bar> {
@@ -97,7 +92,7 @@ fn staleness_bar(row: &Series) -> Option<Bar> {
     let value_label = format!(
         "{}, {}",
         format_value(Unit::Plain, bar.value),
-        background_value.map_or("–".into(), |background_value| format_value(Unit::Plain, background_value))
+        format_value(Unit::Plain, background_value.unwrap_or(f64::NAN))
     );
     Some(Bar { background_value, value_label, ..bar })
 }
@@ -166,14 +161,8 @@ fn draw_bar(bar: &Bar, axis: &Axis, top: f64, thickness: f64, has_name: bool) ->
         body.push_str(&text(from - 4.0, middle + 3.5, TextAnchor::End, "tiny", &bar.name));
     }
     if !bar.value_label.is_empty() {
-        let end = bar.background_value.unwrap_or(0.0).max(bar.min_max.map_or(bar.value, |ends| ends.1));
-        body.push_str(&text(
-            axis.position_px(end) + 6.0,
-            middle + 4.0,
-            TextAnchor::Start,
-            "",
-            &bar.value_label,
-        ));
+        let x = axis.position_px(bar.end()) + 6.0;
+        body.push_str(&text(x, middle + 4.0, TextAnchor::Start, "", &bar.value_label));
     }
     body
 }

@@ -102,7 +102,7 @@ pub(crate) fn learning_curve_figure(
         _ => metric_label(metric),
     };
     let title = format!("{subject} vs. {against}");
-    let mut legend = Vec::from_iter(all.iter().map(line_entry));
+    let mut legend = Vec::from_iter(all.iter().map(|row| line_entry(row, &row.label)));
     let mut add_reference = |class: &str, words: String| {
         let entry = swatch_entry(&format!("<path class=\"{class}\" d=\"M1 7H39\"/>"), 40, &words);
         legend.push(LegendEntry { is_narrow_only: true, ..entry });

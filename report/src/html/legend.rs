@@ -61,13 +61,8 @@ pub(crate) fn marker(row: &Series, x: f64, y: f64, radius: f64) -> String {
     format!("<path class=\"{class}\" d=\"{path}\"/>")
 }
 
-/// The legend entry of a row: its line and marker.
-pub(crate) fn line_entry(row: &Series) -> LegendEntry {
-    named_line_entry(row, &row.label)
-}
-
 /// Returns a legend entry with the row's line and marker, labeled with `name`.
-pub(crate) fn named_line_entry(row: &Series, name: &str) -> LegendEntry {
+pub(crate) fn line_entry(row: &Series, name: &str) -> LegendEntry {
     swatch_entry(
         &format!(
             "<g class=\"{}\"><path class=\"mean\"{} d=\"M1 7H39\"/>{}</g>",

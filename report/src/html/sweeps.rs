@@ -2,7 +2,7 @@
 
 use super::axis::{Axis, Scale, extent};
 use super::canvas::{Canvas, Drawing, Figure, TextAnchor, line, text};
-use super::legend::{dash, marker, named_line_entry, series_color, swatch_entry};
+use super::legend::{dash, line_entry, marker, series_color, swatch_entry};
 use super::plot::{Plot, YAxis};
 use crate::data::{Comparison, Cost, RunResult, Sweep};
 use crate::format::{byte_tick, compact_number, count_tick, ellipsize};
@@ -149,7 +149,7 @@ fn figure(sweep: &Sweep, lines: &[SweepLine], quantity: &PlottedMetric) -> Optio
         |line: &SweepLine| Vec::from_iter(line.rows.iter().map(|row| sweep_point(line, (*row)?, quantity)));
     let marks: Vec<Vec<Option<SweepPoint>>> = lines.iter().map(of_line).collect();
     marks.iter().flatten().flatten().next()?;
-    let mut legend: Vec<_> = lines.iter().map(|line| named_line_entry(line.first_row, &line.name)).collect();
+    let mut legend: Vec<_> = lines.iter().map(|line| line_entry(line.first_row, &line.name)).collect();
     if !quantity.ideal.is_empty() {
         legend.push(swatch_entry("<path class=\"baseline\" d=\"M1 7H39\"/>", 40, "ideal"));
     }

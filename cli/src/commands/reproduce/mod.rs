@@ -107,8 +107,7 @@ fn experiment(flags: &ReproduceFlags, row: &Row, lr: f64, seed: u64) -> Outcome<
 impl Trial {
     /// Mean rounds, if every seed has reached the target.
     fn rounds(&self) -> Option<f64> {
-        let rounds: Option<Vec<f64>> = self.costs.iter().map(|c| c.as_ref().map(|c| c.steps)).collect();
-        rounds.map(|rounds| rounds.iter().sum::<f64>() / rounds.len() as f64)
+        self.costs.iter().all(Option::is_some).then(|| self.mean(|c| c.steps))
     }
 
     fn mean(&self, part: fn(&Cost) -> f64) -> f64 {
@@ -119,8 +118,7 @@ impl Trial {
 
 /// The learning rate that took the fewest rounds, and whether it is interior to the grid.
 fn best(trials: &[Trial]) -> Option<(&Trial, bool)> {
-    let rounds = |t: &Trial| t.rounds();
-    let reached = trials.iter().enumerate().filter_map(|(i, t)| rounds(t).map(|rounds| (i, rounds)));
+    let reached = trials.iter().enumerate().filter_map(|(i, t)| t.rounds().map(|rounds| (i, rounds)));
     let (index, _) = reached.min_by(|a, b| a.1.total_cmp(&b.1))?;
     Some((&trials[index], index > 0 && index + 1 < trials.len()))
 }

@@ -96,19 +96,13 @@ fn header(status: &Status, plan: &Plan, record: Option<&RunRecord>, pace: &Pace,
         Goal::Rounds(_) => status.rounds as f64 / status.rounds_target.max(1) as f64,
         Goal::Examples(_) => status.examples.0 as f64 / status.examples_target.0.max(1) as f64,
     };
+    let round_of_target =
+        |round| format!("round {} of {}", with_commas(round), with_commas(status.rounds_target));
     let mut progress = match plan.goal() {
         _ if plan.is_combiner() => vec![format!("round {}", with_commas(status.shown_round()))],
-        _ if plan.study.is_some() => {
-            vec![format!(
-                "round {} of {}",
-                with_commas(status.shown_round()),
-                with_commas(status.rounds_target)
-            )]
-        }
+        _ if plan.study.is_some() => vec![round_of_target(status.shown_round())],
         Goal::Rounds(_) if plan.is_open() => vec![format!("round {}", with_commas(status.rounds))],
-        Goal::Rounds(_) => {
-            vec![format!("round {} of {}", with_commas(status.rounds), with_commas(status.rounds_target))]
-        }
+        Goal::Rounds(_) => vec![round_of_target(status.rounds)],
         Goal::Examples(_) => {
             let epochs = |examples: u64| examples as f64 / plan.data.train_examples.max(1) as f64;
             let (done, all) = (epochs(status.examples.0), epochs(status.examples_target.0));
@@ -334,11 +328,8 @@ impl Section {
     }
 
     fn into_lines(mut self, budget: usize) -> Vec<Line> {
+        let shown = if budget >= self.total() { self.rows.len() } else { budget - 1 };
         let mut lines = vec![self.heading];
-        let shown = match budget >= self.rows.len() + usize::from(!self.hidden.is_empty()) {
-            true => self.rows.len(),
-            false => budget - 1,
-        };
         let rest: Vec<String> = self.categories.drain(shown..).chain(self.hidden).collect();
         lines.extend(self.rows.into_iter().take(shown));
         if !rest.is_empty() {

@@ -75,8 +75,4 @@ impl FinalCheckpoint {
             Err(reason) => format!("no final checkpoint was saved: {reason}"),
         })
     }
-
-    pub(super) fn timeout_message(plan: &Plan) -> String {
-        format!("no final checkpoint was saved within {} s", plan.final_checkpoint_timeout_s())
-    }
 }

@@ -232,9 +232,9 @@ impl Supervisor {
                 }
             }
             SupervisorEvent::FinalCheckpointTimeout => {
-                return Err(
-                    Failure::interrupted().with_details(vec![FinalCheckpoint::timeout_message(&self.plan)])
-                );
+                let seconds = self.plan.final_checkpoint_timeout_s();
+                let message = format!("no final checkpoint was saved within {seconds} s");
+                return Err(Failure::interrupted().with_details(vec![message]));
             }
             SupervisorEvent::CoordinatorExitTimeout => {
                 let seconds = COORDINATOR_EXIT_TIMEOUT.as_secs();
