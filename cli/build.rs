@@ -6,8 +6,8 @@ use std::{fs, io};
 use xxhash_rust::xxh3::Xxh3;
 
 /// What the programs and the Python package are built from.
-const SOURCES: [&str; 11] =
-    ["Cargo.lock", "cli", "common", "hosts", "limit", "ps", "python", "report", "runs", "study", "worker"];
+const SOURCES: [&str; 9] =
+    ["Cargo.lock", "cli", "common", "limit", "ps", "python", "report", "study", "worker"];
 
 fn main() -> io::Result<()> {
     let mut files = Vec::new();

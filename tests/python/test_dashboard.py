@@ -151,7 +151,7 @@ def test_every_page_updates_live_and_survives_a_crash_of_server_0(dashboard, pag
 @pytest.fixture(scope="module")
 def recovered(dashboard):
     """The terminal output of a run that lost a server, was killed, was interrupted, and then completed."""
-    flags = f"{FEDERATED} --rounds 9999 --servers 2 --step-time const:5ms --checkpoint-every 10rounds"
+    flags = f"{FEDERATED} --rounds 9999 --servers 2 --step-time const:5ms --checkpoint-every 10steps"
 
     def after_checkpoint(run):
         saved = len(dashboard.events("checkpoint", "runs/recovered"))

@@ -240,7 +240,7 @@ def test_a_script_that_was_edited_between_runs_is_warned_about(workspace):
     assert_warns(report(workspace, "first edited"), "they differ in script hash")
 
 
-def test_a_resumed_run_has_no_pause_in_its_time_and_no_traffic(workspace):
+def test_a_resumed_run_has_no_pause_in_its_time_and_all_of_its_traffic(workspace):
     training = workspace.start("windlass", "train", *f"{SMALL} --step-time const:50ms --run-dir run".split())
     training.until(lambda: workspace.events("applied"))
     training.send_signal(signal.SIGINT)
@@ -253,8 +253,7 @@ def test_a_resumed_run_has_no_pause_in_its_time_and_no_traffic(workspace):
     assert (
         summary["training_s"] <= end["seconds"] <= (summary["last_step_us"] - first["at_us"]) / 1e6 - pause_s
     )
-    assert end["wire_bytes_up"] is None
-    assert_warns(found, "the traffic, because the run was resumed")
+    assert end["wire_bytes_up"] == summary["wire_bytes_up"]
 
 
 def test_released_runs_open_and_what_they_lack_is_marked(workspace):

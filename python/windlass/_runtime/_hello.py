@@ -45,7 +45,6 @@ class Hello:
     clients: int
     # Whether the run uses --dp-clip.
     has_client_privacy: bool
-    is_elastic: bool
     is_compressed: bool
     # False with --no-overlap.
     overlaps: bool

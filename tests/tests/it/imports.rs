@@ -22,7 +22,7 @@ const ACYCLIC_DIRECTORIES: [(&str, &str); 5] = [
     ("worker/src", "client/"),
     ("common/transport/src", ""),
     ("cli/src", ""),
-    ("hosts/src", ""),
+    ("cli/hosts/src", ""),
 ];
 
 /// The layers of the CLI, from highest to lowest. Each layer may use only the layers after it.

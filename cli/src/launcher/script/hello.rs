@@ -48,7 +48,6 @@ pub(super) struct Hello {
     pub(super) recovers_exactly: bool,
     /// Whether the run uses `--dp-clip`.
     has_client_privacy: bool,
-    is_elastic: bool,
     is_compressed: bool,
     /// False with `--no-overlap`.
     overlaps: bool,
@@ -151,7 +150,6 @@ impl Hello {
                 && plan.cluster.membership == Membership::Fixed
                 && !plan.tolerates_lost_workers(),
             has_client_privacy: plan.aggregator.privacy.is_some(),
-            is_elastic: plan.cluster.membership != Membership::Fixed,
             is_compressed: [plan.codecs.push, plan.codecs.pull] != [Codec::F32; 2],
             overlaps: plan.training.overlap,
             overlap_request: options.overlap,
@@ -213,7 +211,6 @@ impl Hello {
             local_size: 1,
             partition: Partition::Own.to_string(),
             is_site: true,
-            is_elastic: false,
             is_lockstep: false,
             keeps_checkpoints: false,
             all_gpus: None,
@@ -277,7 +274,6 @@ mod tests {
             ("--partition shards:2", "partition", json!("shards:2")),
             ("", "clients", json!(3)),
             ("--membership elastic --workers-max 5", "clients", json!(5)),
-            ("--mode diloco", "is_elastic", json!(true)),
             ("", "is_compressed", json!(false)),
             ("--pull-codec bf16", "is_compressed", json!(true)),
             ("--checkpoint-every never", "keeps_checkpoints", json!(false)),

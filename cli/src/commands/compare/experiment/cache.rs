@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
-use std::fs;
+use std::fs::{self, File, FileTimes};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -243,8 +243,12 @@ fn read_record(directory: &Path) -> Outcome<Option<Record>> {
 
 /// Hashes those of the paths that are readable regular files.
 pub(super) fn hash_files(paths: impl Iterator<Item = PathBuf>) -> FileHashes {
-    paths
-        .filter(|path| path.is_file())
-        .filter_map(|path| Some((path.to_string_lossy().into_owned(), file_digest(&path).ok()?)))
-        .collect()
+    let hash = |path: PathBuf| {
+        let accessed = path.metadata().ok().filter(fs::Metadata::is_file)?.accessed();
+        let digest = file_digest(&path).ok()?;
+        // Whether a run has read the file of an earlier one shows in its access time.
+        let _ = accessed.and_then(|at| File::open(&path)?.set_times(FileTimes::new().set_accessed(at)));
+        Some((path.to_string_lossy().into_owned(), digest))
+    };
+    paths.filter_map(hash).collect()
 }

@@ -267,7 +267,7 @@ mod tests {
 
     #[test]
     fn the_stored_runs_of_every_release_are_recognized() {
-        let stored = package(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/released"));
+        let stored = package(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/released"));
         let plans = stored.iter().map(|file| &file.path).filter(|path| path.ends_with(PLAN_FILE));
         let runs = Vec::from_iter(plans.filter_map(|plan| plan.parent()));
         assert!(!runs.is_empty());
