@@ -172,7 +172,7 @@ def recovered(dashboard):
         os.kill(pid, signal.SIGKILL)
     run.finish(None)
     until(lambda: not dashboard.api("recovered")["is_live"])
-    resume = "windlass train --quiet --resume --run-dir runs/recovered".split()
+    resume = "windlass train --quiet --resume runs/recovered".split()
     run = dashboard.start(*resume)
     after_checkpoint(run)
     top = dashboard.run("windlass", "top", "runs/recovered", "--once").stdout
@@ -247,9 +247,9 @@ def test_every_view_of_a_recovered_run_has_the_same_totals(dashboard, recovered)
 
 @linux_only
 def test_the_pages_tell_what_happened_also_behind_a_proxy(dashboard, recovered, page, expect):
-    dashboard.start_run("target", f"{TABLE} --epochs 9999 --target 0.5").finish()
+    dashboard.start_run("target", f"{TABLE} --drop-column owner --epochs 9999 --target 0.5").finish()
     dashboard.run(
-        *f"windlass compare {TABLE} --modes sync --epochs 1 --no-baselines --out runs/modes".split()
+        *f"windlass compare {TABLE} --drop-column owner --modes sync --epochs 1 --no-baselines --out runs/modes".split()
     )
     page.goto(dashboard.serve_behind_proxy("/team/windlass"))
     expect(page.locator("#link")).to_have_text("live")
