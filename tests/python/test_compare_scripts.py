@@ -96,6 +96,7 @@ def test_a_run_that_continues_from_another_stops_the_comparison_until_its_file_i
         "has used w.npy of an earlier run"
         in compare(workspace, f"--modes sync,async {PATTERN}", "w.npy 0", code=3).stderr
     )
+    assert "could start from w.npy" in compare(workspace, f"--modes sync {PATTERN}", "w.npy 0", code=3).stderr
     workspace.run(*"windlass report out --out again".split())
     assert list(runs(workspace, "again")) == ["sync"]
     flags = f"--modes sync,async {PATTERN} --collect w.npy"

@@ -247,10 +247,9 @@ def test_every_view_of_a_recovered_run_has_the_same_totals(dashboard, recovered)
 
 @linux_only
 def test_the_pages_tell_what_happened_also_behind_a_proxy(dashboard, recovered, page, expect):
-    dashboard.start_run("target", f"{TABLE} --drop-column owner --epochs 9999 --target 0.5").finish()
-    dashboard.run(
-        *f"windlass compare {TABLE} --drop-column owner --modes sync --epochs 1 --no-baselines --out runs/modes".split()
-    )
+    flags = f"{TABLE} --drop-column owner"
+    dashboard.start_run("target", f"{flags} --epochs 9999 --target 0.5").finish()
+    dashboard.run(*f"windlass compare {flags} --modes sync --no-baselines --out runs/modes".split())
     page.goto(dashboard.serve_behind_proxy("/team/windlass"))
     expect(page.locator("#link")).to_have_text("live")
     page.get_by_role("link", name="recovered", exact=True).click()

@@ -241,8 +241,11 @@ impl RunSnapshot {
         let run = &mut self.run;
         (run.steps, run.examples, run.examples_wasted) =
             (summary.steps, summary.examples, summary.examples_wasted);
-        (run.steps_per_s, run.wire_up, run.wire_down) =
-            (Some(summary.steps_per_s), summary.wire_bytes_up, summary.wire_bytes_down);
+        (run.steps_per_s, run.wire_up, run.wire_down) = (
+            (run.seconds > 0.0).then(|| summary.steps as f64 / run.seconds),
+            summary.wire_bytes_up,
+            summary.wire_bytes_down,
+        );
         run.tables = summary.tables.iter().map(live_table).collect();
         for (client, accuracy) in run.clients.iter_mut().zip(&summary.launcher.client_accuracy) {
             client.accuracy = *accuracy;

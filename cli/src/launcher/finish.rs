@@ -145,7 +145,10 @@ pub(super) fn record_failure(
     let spent = privacy::spent(directory, plan);
     failure.details.extend(spent.map(|spent| format!("privacy spent so far: {spent}")));
     let recorded = summary::read(directory).and_then(|summary| {
-        let Some(mut summary) = summary else { return Ok(()) };
+        let Some(mut summary) = summary else {
+            outcome.metrics.finish(None);
+            return Ok(());
+        };
         summary.privacy = spent.or(summary.privacy);
         add_launcher_fields(&mut summary, measured, options);
         // Server 0 knows the kind even if its exit was noticed before its last message.

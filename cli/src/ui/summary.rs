@@ -88,8 +88,13 @@ fn quality(summary: &Summary, set: &str) -> Vec<(String, Option<String>)> {
 
 fn work(summary: &Summary) -> Rows {
     let if_any = |count: u64| (count > 0).then(|| with_commas(count));
-    // The clock runs from the first update to the last, so a run with one update has no rate.
+    // The servers' clock runs from the first update to the last, so it gives no rate for a run with one update.
     let with_rate = |count: u64, per_s: f64| {
+        let per_s = summary
+            .launcher
+            .seconds
+            .filter(|&seconds| seconds > 0.0)
+            .map_or(per_s, |seconds| count as f64 / seconds);
         Some(if per_s > 0.0 { format!("{} ({per_s:.1}/s)", with_commas(count)) } else { with_commas(count) })
     };
     let abandoned = if_any(summary.rounds_abandoned).map(|count| format!(", {count} abandoned"));

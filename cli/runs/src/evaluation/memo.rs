@@ -8,6 +8,7 @@ use windlass_process::Outcome;
 const ENTRIES_MAX: usize = 2;
 
 /// The latest results of a slow function.
+#[derive(Default)]
 pub struct Memo<T>(Mutex<Vec<(String, Arc<T>)>>);
 
 impl<T> Memo<T> {

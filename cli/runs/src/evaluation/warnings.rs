@@ -78,7 +78,13 @@ pub fn unreported_metric<'a>(
             return None;
         }
         names.extend(metrics.accuracy.map(|_| ACCURACY).into_iter().chain(metrics.loss.map(|_| LOSS)));
-        names.extend(metrics.metrics.keys().map(String::as_str).filter(|name| *name != metric.name));
+        names.extend(
+            metrics
+                .metrics
+                .keys()
+                .map(|name| name.trim_start_matches("trainer/"))
+                .filter(|name| *name != metric.name),
+        );
     }
     let others = if names.is_empty() {
         String::new()

@@ -159,7 +159,7 @@ impl Source {
             _ => EvaluationSet::Validation,
         };
         let description = match key.strip_prefix(TRAINER_PREFIX) {
-            Some(key) => format!("the trainer's `{key}`, averaged over the workers"),
+            Some(key) => format!("the trainer's `{key}`, combined over the workers"),
             None => format!("the `{key}` that rank 0 logged"),
         };
         Self { description, set, is_plain_loss: name.preference().0 }

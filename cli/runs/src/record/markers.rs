@@ -69,7 +69,7 @@ pub(super) fn is_interruption(reason: &str) -> bool {
 impl RunRecord {
     /// The markers of the run. Its summary describes its end, because the servers do not know why a launcher stops them.
     pub fn markers(&self) -> Vec<EventMarker> {
-        let history = self.history();
+        let (history, end_us) = (self.history(), self.end_us());
         let end = history.end.as_ref().and_then(|(at_us, reason)| {
             let (kind, what) = match &self.summary {
                 Some(summary) if summary.completed && summary.reason != COMPLETED => {
@@ -81,7 +81,11 @@ impl RunRecord {
         });
         let markers = history.markers.0.iter().cloned().chain(end);
         markers
-            .map(|(at_us, kind, what)| EventMarker { position: history.position(at_us), kind, what })
+            .map(|(at_us, kind, what)| EventMarker {
+                position: history.position(at_us.min(end_us)),
+                kind,
+                what,
+            })
             .collect()
     }
 }

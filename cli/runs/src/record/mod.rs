@@ -22,7 +22,7 @@ use std::path::{Path, PathBuf};
 use windlass_common::exit::{Exit, FailureKind};
 use windlass_common::metric::{LOSS, Metric};
 use windlass_common::plan::Plan;
-use windlass_common::records::{Evaluation, EventLine, Metrics, Summary};
+use windlass_common::records::{COMPLETED, Evaluation, EventLine, Metrics, Summary};
 use windlass_process::{Failure, OrExit, Outcome};
 use windlass_report::{EvaluationSet, LearningRateSearch, Outcome as RunStatus};
 use windlass_study::{DEFAULT_RUN, ROSTER_FILE};
@@ -93,7 +93,7 @@ impl RunRecord {
             directory: directory.to_owned(),
             plan,
             summary: None,
-            status: status(None),
+            status: status(None, None),
             evaluations: Vec::new(),
             source: None,
             is_in_percent: false,
@@ -155,7 +155,8 @@ impl RunRecord {
     }
 
     pub(crate) fn update_evaluations(&mut self) {
-        (self.source, self.is_in_percent, self.status) = (None, false, status(self.summary.as_ref()));
+        (self.source, self.is_in_percent, self.status) =
+            (None, false, status(self.summary.as_ref(), self.end_reason()));
         let rollbacks = if self.plan.study.is_none() { &self.history().rollbacks[..] } else { &[] };
         let counts = |it: &&Evaluation| {
             rollbacks.iter().all(|back| it.at_us > back.at_us || it.examples <= back.examples)
@@ -394,10 +395,13 @@ impl RunRecord {
     }
 }
 
-fn status(summary: Option<&Summary>) -> RunStatus {
+fn status(summary: Option<&Summary>, end_reason: Option<&str>) -> RunStatus {
     let Some(summary) = summary else {
+        let reason = end_reason.filter(|&reason| reason != COMPLETED);
         return RunStatus::Failed {
-            reason: "it has no final summary.json, so it is still running or was stopped".into(),
+            reason: reason
+                .unwrap_or("it has no final summary.json, so it is still running or was stopped")
+                .into(),
         };
     };
     let reason = summary.reason.clone();

@@ -1,17 +1,18 @@
 //! Notices a run that may have started from the files of an earlier one.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, Metadata};
+use std::fs::{self, File, FileTimes, Metadata};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use ignore::{DirEntry, WalkBuilder};
 use windlass_common::exit::Exit;
-use windlass_process::{Failure, Outcome, remark};
+use windlass_process::{Failure, OrExit, Outcome, remark};
 use windlass_report::format::join_list;
 use windlass_report::inheritance_warning;
 use windlass_runs::record::RunRecord;
+use windlass_runs::run_dir::write_whole;
 
 use super::experiment::{State, set_state};
 use super::setup::Setup;
@@ -19,6 +20,8 @@ use super::setup::Setup;
 /// The most entries that are examined in each directory tree, which may hold a dataset, and the most files that are named.
 const ENTRIES_MAX: usize = 200_000;
 const NAMED_MAX: usize = 3;
+/// In the output directory, the files because of which the last comparison has stopped.
+const USED_FILE: &str = ".inherited.json";
 
 /// The files that earlier runs had left when a run began.
 pub(super) struct Leftovers {
@@ -59,17 +62,25 @@ impl Independence {
     /// The files that have changed since the first run began.
     pub(super) fn leftovers(&self, setup: &Setup) -> Leftovers {
         let since = self.first.values().map(|&(_, since)| since).min();
-        Leftovers {
-            files: since.map(|since| changed_files(setup, since)).unwrap_or_default(),
-            at: SystemTime::now(),
+        let files = since.map(|since| changed_files(setup, since)).unwrap_or_default();
+        for file in &files {
+            // Linux records a read only if the file has changed since the previous one.
+            let _ = File::open(file)
+                .and_then(|file| file.set_times(FileTimes::new().set_accessed(file.metadata()?.modified()?)));
         }
+        Leftovers { files, at: SystemTime::now() }
     }
 
     /// Checks a run whose initial weights differ from the first of its seed. `leftovers` is `None` if it was reused.
     ///
     /// # Errors
     /// If the run has used a file of an earlier one. If there were only files that it may have used, it is marked.
-    pub(super) fn check(&mut self, record: &RunRecord, leftovers: Option<Leftovers>) -> Outcome<()> {
+    pub(super) fn check(
+        &mut self,
+        setup: &Setup,
+        record: &RunRecord,
+        leftovers: Option<Leftovers>,
+    ) -> Outcome<()> {
         let weights = record.initial_weights();
         if let (Some(weights), Some(started_us)) = (weights, record.started_us()) {
             let started = UNIX_EPOCH + Duration::from_micros(started_us);
@@ -83,14 +94,14 @@ impl Independence {
             && let Some(files) = names(&leftovers.files)
         {
             record.save_inherited_files(&files)?;
-            if let Some(used) = names(&leftovers.used()) {
+            let files = leftovers.used();
+            if let Some(used) = names(&files) {
                 set_state(&record.directory, State::Discarded)?;
+                write_whole(&setup.out, USED_FILE, &serde_json::to_string(&files).or_exit(Exit::System)?)?;
                 let message = format!(
                     "a run has started from other weights than the first, and has used {used} of an earlier run"
                 );
-                return Err(Failure::new(Exit::Input, message).with_hint(
-                    "give each run its own directory with `{run}`, or remove those files and name them with `--collect`",
-                ).with_hint("if the script does not load weights from them, seed its model with `windlass.seed()`"));
+                return Err(inheritance_failure(message));
             }
         }
         if self.shared_files.is_none() {
@@ -101,6 +112,27 @@ impl Independence {
         }
         Ok(())
     }
+}
+
+/// Checks that the files because of which the last comparison has stopped are gone. The first run would start from them, and
+/// no earlier run would reveal that.
+pub(super) fn check_start(setup: &Setup) -> Outcome<()> {
+    let list = setup.out.join(USED_FILE);
+    let mut files: Vec<PathBuf> =
+        serde_json::from_slice(&fs::read(&list).unwrap_or_default()).unwrap_or_default();
+    files.retain(|file| file.exists());
+    match names(&files) {
+        Some(files) => {
+            Err(inheritance_failure(format!("the first run could start from {files} of an earlier run")))
+        }
+        None => Ok(fs::remove_file(list).unwrap_or_default()),
+    }
+}
+
+fn inheritance_failure(message: String) -> Failure {
+    Failure::new(Exit::Input, message)
+        .with_hint("remove those files, and then give each run its own directory with `{run}`, or name them with `--collect`")
+        .with_hint("if the script does not load weights from them, seed its model with `windlass.seed()`")
 }
 
 /// The files that have changed in the working directory, or in a path among the script's arguments, largest first.

@@ -37,6 +37,7 @@ pub(super) async fn run(flags: CompareFlags, given: Given, cluster: Option<Arc<C
     cluster.iter().try_for_each(|cluster| setup.place_on(cluster))?;
     let _lock = setup.lock()?;
     setup.collection().check()?;
+    independence::check_start(&setup)?;
     let (input, directories) = run_all(&setup, interrupts).await?;
     let comparison = interrupts.run_blocking(move || reporting::assemble(input)).await?;
     crate::ui::report::write(&comparison, &setup.out)?;

@@ -11,7 +11,7 @@ use windlass_runs::record::RunRecord;
 use windlass_runs::reporting::Run;
 
 use super::countdown::{Countdown, Kind};
-use super::experiment::{Experiment, ExperimentResult, Sources};
+use super::experiment::{Experiment, ExperimentResult, Sources, ends_series};
 use super::independence::Independence;
 use super::missing_metric;
 use super::setup::Setup;
@@ -59,8 +59,7 @@ impl<'a> Runner<'a> {
             // If the very first run cannot start, the cause is usually common to all: a flag, or the data. A
             // script, though, may support only some of the modes.
             Err(failure)
-                if matches!(failure.exit, Exit::Interrupted | Exit::System)
-                    || self.countdown.is_at_first_run() && failure.exit != Exit::Run =>
+                if ends_series(&failure) || self.countdown.is_at_first_run() && failure.exit != Exit::Run =>
             {
                 return Err(failure);
             }
@@ -96,7 +95,7 @@ impl<'a> Runner<'a> {
         let target = self.setup.flags.target.filter(|_| is_whole && metric == self.setup.metric);
         let outcome = describe(&record.result(target, None), &metric, target);
         remark(&self.countdown.count(kind, took, &format!("{label}: {outcome}{cached}")));
-        self.independence.check(&record, (!ended.is_cached).then_some(leftovers))?;
+        self.independence.check(self.setup, &record, (!ended.is_cached).then_some(leftovers))?;
         Ok(Run::Recorded(Box::new(record)))
     }
 

@@ -48,6 +48,11 @@ const COORDINATOR_EXIT_TIMEOUT: Duration = Duration::from_secs(15);
 /// for the cores, all of them are slow and their connection attempts time out.
 const STARTING_MAX: usize = 64;
 
+/// The error of a compared run that could not store its metrics.
+#[derive(Debug, thiserror::Error)]
+#[error("the record of the run is incomplete: {0}")]
+pub(crate) struct IncompleteRecord(String);
+
 /// A run in progress, as seen by the launcher that hosts server 0.
 pub(super) struct Supervisor {
     plan: Plan,
@@ -321,7 +326,8 @@ impl Supervisor {
         let transcript = self.processes.script.as_ref().and_then(|script| script.transcript.as_ref());
         let error = transcript.and_then(|it| it.failure.get()).map_or(log_error, String::as_str);
         if self.options.is_compared && !error.is_empty() {
-            return Err(Failure::new(Exit::System, format!("the record of the run is incomplete: {error}")));
+            return Err(Failure::of(Exit::System, IncompleteRecord(error.to_owned()))
+                .with_hint("free some disk space"));
         }
         Ok(())
     }

@@ -18,7 +18,7 @@ use windlass_runs::run_dir::script_files::{Collection, CollectionStep};
 
 use crate::config::RunConfig;
 use crate::launcher::signals::Interrupts;
-use crate::launcher::{LaunchOptions, OverlapRequest, Start, or_never, prepare};
+use crate::launcher::{IncompleteRecord, LaunchOptions, OverlapRequest, Start, or_never, prepare};
 use crate::ui::report::REPORT_FILE;
 use cache::Key;
 pub(crate) use cache::{State, is_left_over, set_state};
@@ -175,7 +175,7 @@ impl Experiment {
             }
         };
         match run.execute(interrupts).await {
-            Err(failure) if matches!(failure.exit, Exit::Interrupted | Exit::System) => Err(failure),
+            Err(failure) if ends_series(&failure) => Err(failure),
             // A run that is already shutting down takes a signal only as a request to hurry.
             ended => interrupts.check().map(|()| ended.err()),
         }
@@ -223,4 +223,9 @@ impl Experiment {
             modules_file: Some(modules_file.to_owned()),
         }
     }
+}
+
+/// Whether a failure stops all experiments, instead of being the result of one.
+pub(super) fn ends_series(failure: &Failure) -> bool {
+    failure.exit == Exit::Interrupted || failure.error.is::<IncompleteRecord>()
 }
