@@ -121,12 +121,11 @@ pub(super) fn check_start(setup: &Setup) -> Outcome<()> {
     let mut files: Vec<PathBuf> =
         serde_json::from_slice(&fs::read(&list).unwrap_or_default()).unwrap_or_default();
     files.retain(|file| file.exists());
-    match names(&files) {
-        Some(files) => {
-            Err(inheritance_failure(format!("the first run could start from {files} of an earlier run")))
-        }
-        None => Ok(fs::remove_file(list).unwrap_or_default()),
+    if let Some(files) = names(&files) {
+        return Err(inheritance_failure(format!("the first run could start from {files} of an earlier run")));
     }
+    let _ = fs::remove_file(list);
+    Ok(())
 }
 
 fn inheritance_failure(message: String) -> Failure {
