@@ -1,5 +1,6 @@
 """What the launcher tells a script's user: hints that fit the entry point, and warnings that have names."""
 
+import json
 import socket
 import sys
 
@@ -51,8 +52,16 @@ def test_a_name_silences_its_warning_and_hint(workspace):
 def test_a_report_saves_the_warnings_that_it_does_not_print(workspace):
     workspace.train(JOINS, "--workers 1")
     command = ["windlass", "report", "run", "--out", "out"]
+    log, summary = workspace.path / "run/logs/worker-0.log", workspace.summary()
+    milestone = {"at_us": 0, "event": "milestone", "worker": 0, "reached": "identical batches"}
+    events = (workspace.path / "run/events.jsonl").read_text()
+    (workspace.path / "run/events.jsonl").write_text(events + json.dumps(milestone) + "\n")
+    assert "[identical-batches]" in workspace.run(*command).stdout
+    # A run of 0.2.0 has neither that event nor `seconds`.
+    (workspace.path / "run/events.jsonl").write_text(events)
+    (workspace.path / "run/summary.json").write_text(json.dumps(summary | {"seconds": None}))
     for line in ["all workers computed the same first gradient", "any text [identical-batches]"]:
-        (workspace.path / "run/logs/worker-0.log").write_text(f"warning: {line}\n")
+        log.write_text(f"warning: {line}\n")
         assert "[identical-batches]" in workspace.run(*command).stdout
     assert "[identical-batches]" not in workspace.run(*command, env=ignoring("identical-batches")).stdout
     assert any("[identical-batches]" in text for text in workspace.json("out/report.json")["warnings"])

@@ -57,10 +57,7 @@ def test_a_round_cannot_also_be_a_number_of_steps(workspace):
     assert "`--local-epochs` cannot be used with `--sync-every`" in done.stderr
 
 
-@pytest.mark.parametrize(
-    ("flag", "code", "verdict"),
-    [("--local-epochs", 2, "cannot be used with"), ("--sync-every", 0, "has no effect on")],
-)
-def test_a_client_function_sets_the_length_of_its_own_round(workspace, flag, code, verdict):
-    done = workspace.train(CLIENTS, f"--workers 1 --mode fedavg --rounds 1 {flag} 2", code=code)
-    assert f"`{flag}` {verdict} train_clients()" in done.stderr
+@pytest.mark.parametrize("flag", ["--local-epochs", "--sync-every"])
+def test_a_client_function_sets_the_length_of_its_own_round(workspace, flag):
+    done = workspace.train(CLIENTS, f"--workers 1 --mode fedavg --rounds 1 {flag} 2", code=2)
+    assert f"`{flag}` cannot be used with train_clients()" in done.stderr

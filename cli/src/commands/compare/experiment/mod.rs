@@ -121,12 +121,12 @@ impl Experiment {
             }
         }
         let directory = cache::free_directory(&self.directory).await?;
-        cache::begin(&directory)?;
-        self.script.metric.iter().try_for_each(|choice| choice.save(&directory))?;
         let start =
             Start::New { name: None, directory: Some(directory.clone()), planned: planned.map(Box::new) };
         let modules = ImportedModules::new(self.config.workload.script().unwrap_or_default())?;
         self.collect(CollectionStep::Begin(directory.clone()), interrupts).await?;
+        cache::begin(&directory)?;
+        self.script.metric.iter().try_for_each(|choice| choice.save(&directory))?;
         let ended = self.launch(start, self.options(modules.file(), overlap), interrupts).await;
         // The next command would otherwise take what the user has saved there in the meantime for this run's.
         let failure = ended.inspect_err(|_| drop(self.collection.check()))?;
