@@ -42,8 +42,10 @@ struct TensorBoard {
 impl MetricsWriter {
     /// Continues the files of a run from now on.
     pub fn new(run: &Path, plan: &Plan) -> Self {
-        let now_us = unix_us(Instant::now());
-        let tensorboard = TensorBoard::open(run, plan, now_us).ok();
+        Self::with(run, plan, TensorBoard::open(run, plan, unix_us(Instant::now())).ok())
+    }
+
+    fn with(run: &Path, plan: &Plan, tensorboard: Option<TensorBoard>) -> Self {
         Self { record: RunRecord::new(run, plan.clone()), tensorboard, next_search: Instant::now() }
     }
 
@@ -52,14 +54,13 @@ impl MetricsWriter {
     /// # Errors
     /// If it cannot be written.
     pub fn export(record: &RunRecord) -> io::Result<()> {
-        let mut writer = Self::new(&record.directory, &record.plan);
         let mut tensorboard = TensorBoard::open(&record.directory, &record.plan, 0)?;
         record
             .evaluations
             .iter()
             .filter(|_| !record.has_own_metrics())
             .for_each(|it| tensorboard.add_evaluation(it));
-        writer.tensorboard = Some(tensorboard);
+        let mut writer = Self::with(&record.directory, &record.plan, Some(tensorboard));
         writer.finish(record.summary.clone());
         writer.tensorboard.and_then(|it| it.error).map_or(Ok(()), Err)
     }

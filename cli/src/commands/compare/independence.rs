@@ -52,7 +52,7 @@ pub(super) struct Independence {
 impl Independence {
     /// Adds the files of earlier runs to the reason why a script has ended before its first step, which they may explain.
     pub(super) fn explain(&self, setup: &Setup, reason: &mut String) {
-        if let Some(files) = names(&self.leftovers(setup).files) {
+        if let Some(files) = names(&self.changed_files(setup)) {
             *reason += &format!(
                 "; if the script continues from files of earlier runs ({files}), use `{{run}}` or `--collect`"
             );
@@ -60,9 +60,14 @@ impl Independence {
     }
 
     /// The files that have changed since the first run began.
-    pub(super) fn leftovers(&self, setup: &Setup) -> Leftovers {
+    fn changed_files(&self, setup: &Setup) -> Vec<PathBuf> {
         let since = self.first.values().map(|&(_, since)| since).min();
-        let files = since.map(|since| changed_files(setup, since)).unwrap_or_default();
+        since.map(|since| files_changed_since(setup, since)).unwrap_or_default()
+    }
+
+    /// Starts to watch which files of earlier runs the next run uses.
+    pub(super) fn leftovers(&self, setup: &Setup) -> Leftovers {
+        let files = self.changed_files(setup);
         for file in &files {
             // Linux records a read only if the file has changed since the previous one.
             let _ = File::open(file)
@@ -135,7 +140,7 @@ fn inheritance_failure(message: String) -> Failure {
 }
 
 /// The files that have changed in the working directory, or in a path among the script's arguments, largest first.
-fn changed_files(setup: &Setup, since: SystemTime) -> Vec<PathBuf> {
+fn files_changed_since(setup: &Setup, since: SystemTime) -> Vec<PathBuf> {
     let identity = |file: Metadata| (file.dev(), file.ino());
     // The output of this command may be redirected to a file.
     let own = [setup.out.as_path(), Path::new("/dev/stdout"), Path::new("/dev/stderr")];
