@@ -198,6 +198,10 @@ def test_every_view_of_a_recovered_run_has_the_same_totals(dashboard, recovered)
         f"{summary['test_accuracy']:.2%}",
     ):
         assert text in recovered
+    shown = re.search(r"traffic +([\d.]+) (\w+) up, ([\d.]+) (\w+) down", recovered).groups()
+    for way, number, unit in zip(("up", "down"), shown[::2], shown[1::2], strict=True):
+        size = {"B": 1, "kB": 1e3, "MB": 1e6, "GB": 1e9}[unit]
+        assert float(number) == pytest.approx(summary[f"wire_bytes_{way}"] / size, abs=0.051)
     assert [
         run["examples"],
         run["wire_up"] + run["wire_down"],

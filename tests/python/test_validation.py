@@ -15,20 +15,8 @@ def validations(workspace, worker):
 
 
 def train(workspace, source, flags):
-    python, script = workspace.write(source)
-    command = [
-        "windlass",
-        "train",
-        "--run-dir",
-        "run",
-        *flags.split(),
-        "--",
-        python,
-        "-m",
-        "windlass",
-        script,
-    ]
-    assert "failed-check" not in workspace.run(*command, env=ranks.ENVIRONMENT).stderr
+    _, script = workspace.write(source)
+    assert "failed-check" not in ranks.start(workspace, flags, workspace.path / script).finish().stderr
 
 
 DATA = """
