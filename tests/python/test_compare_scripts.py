@@ -190,9 +190,15 @@ def test_the_file_of_an_interrupted_run_is_set_aside(workspace, stop):
 
 @pytest.mark.parametrize("seed", ["0", "{seed}"])
 def test_only_real_seeds_have_an_interval(workspace, seed):
-    summary = compare(
-        workspace, f"--modes sync --seeds 2 {PATTERN}", f"{{run}}/w.npy {seed}"
-    ).stdout.partition("Summary")[2]
+    # A line belongs to the step at which it arrives, and these steps are faster than a pipe.
+    wait = """
+    printed = os.path.join(os.path.dirname(path), "..", "printed.jsonl")
+    while windlass.rank() == 0 and not (os.path.exists(printed) and f"epoch {epoch}" in open(printed).read()):
+        time.sleep(0.005)
+if windlass.rank() == 0:"""
+    source = WARM.replace("\nif windlass.rank() == 0:", wait)
+    done = compare(workspace, f"--modes sync --seeds 2 {PATTERN}", f"{{run}}/w.npy {seed}", source)
+    summary = done.stdout.partition("Summary")[2]
     assert ("±" in summary, "All seeds started" in summary) == (seed != "0", seed == "0")
 
 
