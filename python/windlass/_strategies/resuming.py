@@ -54,7 +54,7 @@ class Resuming(Assigning):
         skips = not (has_own_checkpoint or connection.launcher.starts_over)
         if training and not skips:
             raise refused(
-                "the restarted script cannot skip the trainings that the other workers have finished",
+                "the restarted script cannot skip the training loops that the other workers have finished",
                 hint="loop over windlass.epochs() or windlass.steps() in each training",
             )
         # Another client's optimizer state is neither clipped nor noisy.
