@@ -20,16 +20,18 @@ static PARSER: LazyLock<clap::Command> = LazyLock::new(|| {
 /// Declares [`Flag`], with the field of [`TrainingFlags`] that each variant stands for.
 macro_rules! flags {
     ($($group:ident { $($variant:ident: $($field:ident).+),* })*) => {
-        /// A flag that a comparison can set for one row. Its name is that of the variant, in kebab case.
+        /// A flag that goes into a plan, or says where a run starts. Its name is that of the variant, in kebab case.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
         pub(crate) enum Flag {
-            ServerLr,
+            Plan, Name, RunDir, InitFrom, WorkerProgram, CheckpointEvery, Keep, Log, ServerLr,
             $($($variant,)*)*
         }
 
         impl Flag {
             fn copy(self, from: &FlagSet, to: &mut FlagSet) {
                 match self {
+                    Self::Plan | Self::Name | Self::RunDir | Self::InitFrom | Self::WorkerProgram | Self::CheckpointEvery
+                    | Self::Keep | Self::Log => {}
                     Self::ServerLr => to.server_lr = from.server_lr,
                     $($(Self::$variant => to.values.$group.$($field).+.clone_from(&from.values.$group.$($field).+),)*)*
                 }
@@ -77,11 +79,16 @@ flags! {
 }
 
 impl Flag {
-    /// The flag with this name, which may have its dashes.
+    /// The training flag with this name, which may have its dashes.
     pub(super) fn named(text: &str) -> Result<Self, String> {
         let name = text.trim_start_matches("--");
-        Self::from_str(name, false)
-            .map_err(|_| format!("`--{name}` is not a training flag; hint: see `windlass compare --help`"))
+        let flag = Self::from_str(name, false).ok().filter(Self::is_of_row);
+        flag.ok_or_else(|| format!("`--{name}` is not a training flag; hint: see `windlass compare --help`"))
+    }
+
+    /// Whether a comparison can set it for one row.
+    fn is_of_row(&self) -> bool {
+        *self == Self::ServerLr || self.definition().is_some()
     }
 
     fn definition(self) -> Option<&'static Arg> {
@@ -116,13 +123,9 @@ impl Default for FlagSet {
 impl FlagSet {
     /// The flags that were typed on a command line with these values.
     pub(crate) fn typed(values: &TrainingFlags, server_lr: Option<f64>, given: &Given) -> Self {
-        let texts =
-            Flag::value_variants().iter().map(|&flag| (flag, given.values(&flag.to_string()).to_vec()));
-        Self {
-            values: values.clone(),
-            server_lr,
-            texts: texts.filter(|(_, texts)| !texts.is_empty()).collect(),
-        }
+        let typed = Flag::value_variants().iter().filter(|flag| flag.is_of_row() && given.has(flag));
+        let texts = typed.map(|&flag| (flag, given.values(flag).to_vec())).collect();
+        Self { values: values.clone(), server_lr, texts }
     }
 
     /// Parses the value of one flag. That of a switch is `true` or `false`.

@@ -1,6 +1,7 @@
 //! Records which flags were typed on the command line, as opposed to left at their defaults.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 
 use clap::ArgMatches;
 use clap::parser::ValueSource;
@@ -27,19 +28,19 @@ impl Given {
         Self(typed.collect())
     }
 
-    /// Whether the flag was typed. `flag` has no leading dashes.
-    pub(crate) fn has(&self, flag: &str) -> bool {
-        self.0.contains_key(flag)
+    /// Whether the flag was typed. `flag` is a `Flag`, or the name of another one without its dashes.
+    pub(crate) fn has(&self, flag: impl Display) -> bool {
+        self.0.contains_key(&flag.to_string())
     }
 
     /// The first value that was typed for the flag.
-    pub(crate) fn value(&self, flag: &str) -> Option<&str> {
-        self.0.get(flag)?.first().map(String::as_str)
+    pub(crate) fn value(&self, flag: impl Display) -> Option<&str> {
+        self.values(flag).first().map(String::as_str)
     }
 
     /// All values that were typed for the flag.
-    pub(crate) fn values(&self, flag: &str) -> &[String] {
-        self.0.get(flag).map_or(&[], Vec::as_slice)
+    pub(crate) fn values(&self, flag: impl Display) -> &[String] {
+        self.0.get(&flag.to_string()).map_or(&[], Vec::as_slice)
     }
 
     /// Sets a flag as if it had been typed with this value alone.

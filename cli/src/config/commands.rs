@@ -1,11 +1,12 @@
 //! Decides which of the flags of `train` the other commands take, and so which ones their help lists.
 
+use clap::ValueEnum;
 use windlass_hosts::HostFlags;
 use windlass_process::{Failure, Outcome};
 use windlass_runs::ModeName;
 
 use super::rules::{Scope, rule_of};
-use crate::args::{self, Given, SERVE_CHANGEABLE, SERVE_FIXED, is_listed};
+use crate::args::{self, Flag, Given, SERVE_CHANGEABLE, SERVE_FIXED, is_listed};
 
 /// The flags that the measurement of `bench machine` depends on.
 const OF_MEASUREMENT: &str = "plan model data label-column drop-column categories scale missing decimal classes \
@@ -61,7 +62,7 @@ fn can_take_effect(command: &str, flag: &str) -> bool {
             has_interval: false,
             in_flight: 1,
         };
-        rule_of(flag).is_none_or(|rule| rule.check(scope, None).is_ok())
+        Flag::from_str(flag, false).ok().and_then(rule_of).is_none_or(|rule| rule.check(scope, None).is_ok())
     };
     match (command, flag) {
         _ if rejection(command, flag).is_some() => false,

@@ -9,10 +9,11 @@ use super::federated::cohort_of;
 use super::model_spec::ModelSpec;
 use super::rules::RULES;
 use super::run_config::RunConfig;
-use crate::args::{HostingFlag, is_listed};
+use crate::args::{Flag, HostingFlag, is_listed};
 
 /// The flags that configure the servers' optimizer.
-const OPTIMIZER_FLAGS: [&str; 5] = ["optimizer", "lr", "weight-decay", "schedule", "warmup"];
+const OPTIMIZER_FLAGS: [Flag; 5] =
+    [Flag::Optimizer, Flag::Lr, Flag::WeightDecay, Flag::Schedule, Flag::Warmup];
 /// The only flags of a plan that have an effect if Windlass just delivers the messages of a Flower app.
 const FLOWER_LOOP_FLAGS: &str =
     "name run-dir log mode workers servers seed local-lr join-timeout rejoin-timeout lease";
@@ -26,11 +27,11 @@ impl RunConfig {
         if plan.clients.driven_by_app {
             self.check_flower_loop()?;
         }
-        if self.given.has("partition") && script.share.is_none() {
+        if self.given.has(Flag::Partition) && script.share.is_none() {
             return Err(Failure::usage("`--partition` cannot be used with train_clients() or a Flower app")
                 .with_hint("each client loads its own data, so partition it in the script"));
         }
-        if self.given.has("rounds") && script.has_client_state {
+        if self.given.has(Flag::Rounds) && script.has_client_state {
             return Err(Failure::usage("`--rounds` cannot be used with a Flower app")
                 .with_hint("its ServerApp decides the rounds, so use `--run-config`"));
         }
@@ -46,7 +47,7 @@ impl RunConfig {
                     .with_hint("both set the length of a round, so remove one"));
             }
         }
-        if script.share.is_none() && plan.mode.local().is_some() && self.given.has("sync-every") {
+        if script.share.is_none() && plan.mode.local().is_some() && self.given.has(Flag::SyncEvery) {
             return Err(Failure::usage("`--sync-every` cannot be used with train_clients() or a Flower app")
                 .with_hint("the function that trains a client decides the length of a round"));
         }
@@ -97,7 +98,7 @@ impl RunConfig {
                 rejected("windlass compare").with_hint("Windlass sees no metrics, so use `windlass flower`")
             );
         }
-        let mut flags = RULES.iter().map(|rule| rule.flag).chain(["checkpoints"]);
+        let mut flags = RULES.iter().map(|rule| rule.flag.to_string()).chain(["checkpoints".into()]);
         match flags.find(|flag| self.given.has(flag) && !is_listed(flag, FLOWER_LOOP_FLAGS)) {
             Some(flag) => Err(rejected(&format!("--{flag}")).with_hint(
                 "the ServerApp selects its clients, aggregates, evaluates and saves, so omit the flag",
@@ -116,7 +117,7 @@ impl RunConfig {
         if let Mode::Fedavg(fedavg) = &plan.mode {
             let cohort =
                 script.cohort.or(script.fraction.map(|fraction| cohort_of(fraction, plan.clients.count)));
-            counts.push(("rounds", fedavg.rounds, script.rounds.filter(|_| !self.given.has("rounds"))));
+            counts.push(("rounds", fedavg.rounds, script.rounds.filter(|_| !self.given.has(Flag::Rounds))));
             counts.push(("clients per round", fedavg.cohort.into(), cohort.map(u64::from)));
         }
         counts.into_iter().filter_map(|(name, planned, asked)| {

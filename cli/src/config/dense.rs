@@ -13,7 +13,7 @@ use super::model_spec::ModelSpec;
 use super::run_config::{RunConfig, data_source, utf8};
 use super::table::note_row_number;
 use super::{columns, model_choice, recommender};
-use crate::args::ScaleFlag;
+use crate::args::{Flag, ScaleFlag};
 use crate::ui::format::pluralize;
 
 impl RunConfig {
@@ -51,7 +51,7 @@ impl RunConfig {
             (None, _) => {}
             (Some(_), None) => return Err(Failure::usage("`--scale` requires `--data` with a custom model")),
             (Some(scaling), Some(path)) => {
-                let loaded = columns::load(plan, path, !self.given.has("label-column"))?;
+                let loaded = columns::load(plan, path, !self.given.has(Flag::LabelColumn))?;
                 plan.data.schema = schema(plan, &loaded);
                 plan.data.schema.scale = column_scale(&plan.data.schema, &loaded.train, scaling);
             }
@@ -122,7 +122,7 @@ impl RunConfig {
         if fills_by_default {
             plan.data.schema.missing = Some(Vec::new());
         }
-        let loaded = columns::load(plan, &path, !self.given.has("label-column"))
+        let loaded = columns::load(plan, &path, !self.given.has(Flag::LabelColumn))
             .inspect_err(|_| recommender::note_if_ratings(&path))?;
         if let (true, count @ 1..) = (fills_by_default, loaded.train.filled_cells()) {
             remark_once(&format!(

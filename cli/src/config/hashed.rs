@@ -18,7 +18,7 @@ use windlass_worker::models::HashedModel;
 use super::hashed_defaults::{self, DataShape};
 use super::recommender;
 use super::run_config::{RunConfig, data_source, utf8};
-use crate::args::{MissingFlag, ScaleFlag};
+use crate::args::{Flag, MissingFlag, ScaleFlag};
 use crate::ui::format::{pluralize, with_commas};
 
 /// The default of `--hash-bits`, as in Vowpal Wabbit.
@@ -34,8 +34,8 @@ impl RunConfig {
                 "`--optimizer ftrl` needs gradients, but federated clients train with SGD and push their updates",
             )
             .with_hint("omit the flag, or give it only to the other modes of a comparison with `--set`")),
-            optimizer if is_federated || self.given.has("optimizer") => Ok(optimizer),
-            _ if self.given.has("weight-decay") => {
+            optimizer if is_federated || self.given.has(Flag::Optimizer) => Ok(optimizer),
+            _ if self.given.has(Flag::WeightDecay) => {
                 Err(Failure::usage("the default optimizer of this model, ftrl, does not support `--weight-decay`")
                     .with_hint("use its own penalties, as in `--optimizer ftrl:l1=1,l2=1`"))
             }
@@ -102,7 +102,7 @@ impl RunConfig {
             flags.epochs.unwrap_or(shape.epochs(plan.mode.local().is_some() && !self.is_compared));
         let sgd_lr = |plan: &Plan, batch_size| shape.sgd_lr(batch_size, || extreme_norms(plan, scorer));
         if let Some(local) = plan.mode.local().copied() {
-            let rate = if self.given.has("local-lr") {
+            let rate = if self.given.has(Flag::LocalLr) {
                 local.rate
             } else {
                 sgd_lr(plan, local.batch.unwrap_or(u32::MAX))?

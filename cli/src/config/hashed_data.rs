@@ -15,7 +15,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::run_config::RunConfig;
 use super::table::{Table, list, note_if_named_like_ids, note_row_number, select_all, warn_if_similar};
-use crate::args::{ScaleFlag, Task};
+use crate::args::{Flag, ScaleFlag, Task};
 use crate::ui::format::{pluralize, with_commas};
 
 /// Without a test file, one row in this many is held out, up to a limit.
@@ -26,13 +26,14 @@ const SHUFFLE_FEATURES: u64 = 1 << 20;
 /// A factorization machine multiplies two of them.
 const VALUE_MAX: f32 = 20.0;
 /// The flags that need a table with columns.
-const COLUMN_FLAGS: [&str; 6] = ["label-column", "drop-column", "categorical", "missing", "decimal", "scale"];
+const COLUMN_FLAGS: [Flag; 6] =
+    [Flag::LabelColumn, Flag::DropColumn, Flag::Categorical, Flag::Missing, Flag::Decimal, Flag::Scale];
 
 impl RunConfig {
     /// Sets the schema, the number of examples and the fingerprint. Returns the mean squared norm of a row's features.
     pub(super) fn scan_hashed_data(&self, plan: &mut Plan, path: &Path) -> Outcome<f64> {
         static SCANS: Memo<Scan> = Memo::new();
-        let Some(mut table) = Table::open(plan, path, !self.given.has("label-column"))? else {
+        let Some(mut table) = Table::open(plan, path, !self.given.has(Flag::LabelColumn))? else {
             let message =
                 format!("the model {} needs a table, and {} has none", plan.model.name, path.display());
             let reason = TextFiles::require(path, None)
@@ -82,7 +83,7 @@ impl RunConfig {
                 "pass the directory of a run of this model; a federated run needs a federated one, with the same `--hash-bits`",
             )
         })?;
-        if let Some(flag) = ["categorical", "classes", "scale", "missing", "task"]
+        if let Some(flag) = [Flag::Categorical, Flag::Classes, Flag::Scale, Flag::Missing, Flag::Task]
             .into_iter()
             .find(|flag| self.flags_overridden_by(&initial).contains(flag))
         {

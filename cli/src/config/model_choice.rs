@@ -10,7 +10,7 @@ use windlass_worker::models::{HashedModel, by_name};
 
 use super::run_config::{DEFAULT_MODEL, RunConfig, Workload, data_source};
 use super::table::Table;
-use crate::args::Task;
+use crate::args::{Flag, Task};
 use crate::ui::format::pluralize;
 
 /// Up to this many distinct numbers are plausible classes, such as ratings.
@@ -30,8 +30,8 @@ impl RunConfig {
         }
         // Loading the data reports any error again.
         let mut plan = draft.clone();
-        let table =
-            Table::open(&mut plan, &data_source(&self.settings), !self.given.has("label-column")).ok()??;
+        let table = Table::open(&mut plan, &data_source(&self.settings), !self.given.has(Flag::LabelColumn))
+            .ok()??;
         let (name, reason) = match table.overview.kind {
             FileKind::Libsvm => (HashedModel::LOGISTIC, "a LIBSVM file".to_owned()),
             _ if table.files.are_parts => (HashedModel::LOGISTIC, "a directory of part files".to_owned()),

@@ -4,6 +4,7 @@ use windlass_common::plan::{FeatureScale, Mode, Partition, Plan};
 use windlass_process::remark_once;
 
 use super::run_config::{DEFAULT_MODEL, RunConfig};
+use crate::args::Flag;
 
 /// A model needs roughly this many steps to converge on a small table.
 const STEPS_MIN: f64 = 200.0;
@@ -24,8 +25,9 @@ impl RunConfig {
         if !has_default_length || plan.data.schema.features.is_empty() || steps >= STEPS_MIN / 2.0 {
             return;
         }
-        let is_chosen =
-            !self.given.has("model") && !self.given.has("init-from") && plan.model.name != DEFAULT_MODEL;
+        let is_chosen = !self.given.has(Flag::Model)
+            && !self.given.has(Flag::InitFrom)
+            && plan.model.name != DEFAULT_MODEL;
         if is_chosen && !self.is_compared {
             plan.training.passes = epochs;
             remark_once(&format!(

@@ -14,7 +14,7 @@ use super::learning_rate::default_lr;
 use super::model_spec::ModelSpec;
 use super::run_config::{DEFAULT_MODEL, RunConfig};
 use super::{federated, privacy, rules};
-use crate::args::{MembershipFlag, OrInf};
+use crate::args::{Flag, MembershipFlag, OrInf};
 
 /// The default staleness bound of ssp.
 const STALENESS: u64 = 4;
@@ -122,7 +122,7 @@ impl RunConfig {
         let is_constant = script.is_some() || settings.mode.name.is_federated();
         let default_lr = default_lr(&optimizer, &mode, settings.cluster.workers);
         let default_lr = script.map_or(default_lr, |script| {
-            let has_server_optimizer = script.share.is_some() || self.given.has("optimizer");
+            let has_server_optimizer = script.share.is_some() || self.given.has(Flag::Optimizer);
             let uses_default = mode.local().is_some() && script.optimizer.is_none() && has_server_optimizer;
             script.lr.unwrap_or(if uses_default { default_lr } else { 1.0 })
         });

@@ -6,7 +6,7 @@ use windlass_common::records::PrivacySpent;
 use windlass_process::{Failure, Outcome, remark_once};
 
 use super::model_spec::ModelSpec;
-use crate::args::{Given, PrivacyFlags};
+use crate::args::{Flag, Given, PrivacyFlags};
 
 /// Applies the flags to a plan that has its clients and its cohort. Without `--dp-noise`, the noise is a placeholder
 /// until [`complete`] has run.
@@ -28,10 +28,10 @@ pub(super) fn draft(flags: PrivacyFlags, given: &Given, plan: &mut Plan) -> Outc
         delta: flags.delta(),
         epsilon_max: flags.dp_epsilon,
     };
-    if !given.has("client-weighting") {
+    if !given.has(Flag::ClientWeighting) {
         fedavg.weights = ClientWeighting::Uniform;
     }
-    if privacy.is_sampled() && !given.has("quorum") {
+    if privacy.is_sampled() && !given.has(Flag::Quorum) {
         fedavg.quorum = fedavg.cohort;
     }
     plan.aggregator.privacy = Some(privacy);

@@ -5,6 +5,7 @@ use windlass_process::{Failure, Outcome};
 
 use super::model_spec::ModelSpec;
 use super::run_config::RunConfig;
+use crate::args::Flag;
 
 const OWN_CHECKPOINTS: &str = "the script saves and loads its own checkpoints";
 /// The flags that would have no effect, and why.
@@ -25,10 +26,10 @@ const STALL_MARGIN_S: u64 = 60;
 impl RunConfig {
     /// Replaces the defaults that a process group rules out.
     pub(super) fn apply_process_group_defaults(&self, plan: &mut Plan) {
-        if !self.given.has("membership") {
+        if !self.given.has(Flag::Membership) {
             plan.cluster.membership = Membership::Fixed;
         }
-        if !self.given.has("checkpoint-every") {
+        if !self.given.has(Flag::CheckpointEvery) {
             (plan.checkpoints.every, plan.checkpoints.adaptive) = (Cadence::Never, false);
         }
     }
@@ -42,7 +43,7 @@ impl RunConfig {
         plan.training.process_group = Some(ProcessGroup::default());
         plan.model = Model::new(CUSTOM_MODEL, script.variables.clone());
         self.apply_process_group_defaults(plan);
-        if !self.given.has("stall-timeout") {
+        if !self.given.has(Flag::StallTimeout) {
             let stall_s = &mut plan.cluster.stall_deadline_s;
             *stall_s = (u64::from(timeout_s) + STALL_MARGIN_S).max(*stall_s);
         }

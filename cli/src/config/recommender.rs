@@ -16,6 +16,7 @@ use windlass_worker::models::MatrixFactorization;
 
 use super::run_config::{LR_FACTOR_MAX, RunConfig, utf8};
 use super::table::note_other_files;
+use crate::args::Flag;
 use crate::ui::format::pluralize;
 
 /// The default batch size. A rating is so cheap that smaller batches would spend their time on round trips.
@@ -34,7 +35,7 @@ const ROW_PENALTY: f64 = 3.0;
 impl RunConfig {
     /// The optimizer of the flags, with the recommender's defaults.
     pub(super) fn recommender_optimizer(&self, default_decay: f64) -> Outcome<Optimizer> {
-        let (typed, decay) = (self.given.value("optimizer"), self.settings.optimization.weight_decay);
+        let (typed, decay) = (self.given.value(Flag::Optimizer), self.settings.optimization.weight_decay);
         let mut optimizer = match typed {
             Some(text) if text.contains("decay") => return self.optimizer(),
             Some(_) => self.optimizer()?,

@@ -11,6 +11,7 @@ use super::data::{Planned, needs_its_workload};
 use super::rules::{self, OnResume, RULES, Rule, Scope};
 use super::run_config::{RunConfig, Workload};
 use super::{federated, privacy, process_group};
+use crate::args::Flag;
 
 impl RunConfig {
     /// The plan with which a run resumes, before its data is loaded. Flags that the user omits keep the run's
@@ -59,10 +60,10 @@ impl RunConfig {
         let mut planned = self.with_data_of(self.resumed_draft(before)?)?;
         if let Some(scorer) = planned.data.as_ref().and_then(|data| data.in_memory()) {
             let plan = &mut planned.plan;
-            if self.given.has("scale")
+            if self.given.has(Flag::Scale)
                 && self.scale_of(&plan.data.schema, &plan.model, scorer.train()) != plan.data.schema.scale
             {
-                return Err(differing_flag(before, "scale", true));
+                return Err(differing_flag(before, Flag::Scale, true));
             }
             if plan.clients.sizes.is_empty() {
                 plan.clients.sizes = scorer.split().map(ClientSplit::sizes).unwrap_or_default();
@@ -73,18 +74,20 @@ impl RunConfig {
     }
 
     /// The training flags that the user has typed, and for which this plan has another setting.
-    pub(crate) fn flags_overridden_by(&self, plan: &Plan) -> Vec<&'static str> {
+    pub(crate) fn flags_overridden_by(&self, plan: &Plan) -> Vec<Flag> {
         let differs = |rule: &&Rule| match rule.on_resume {
             OnResume::Keeps(agrees) => !agrees(self, plan),
             _ => {
                 let (flags, federated) = (&self.settings.optimization, &self.settings.federated);
                 match (rule.flag, &plan.mode) {
-                    ("lr", _) => self.lr().ok().flatten().is_some_and(|lr| lr != plan.schedule.rate),
-                    ("local-lr", mode) => mode.local().is_some_and(|local| local.rate != federated.local_lr),
-                    ("rounds", Mode::Fedavg(fedavg)) => federated.rounds != Some(fedavg.rounds),
-                    ("epochs", _) => flags.epochs != Some(plan.training.passes),
-                    ("schedule", _) => flags.schedule.as_ref() != Some(&plan.schedule.shape),
-                    ("warmup", _) => flags.warmup != Some(plan.schedule.warm_up),
+                    (Flag::Lr, _) => self.lr().ok().flatten().is_some_and(|lr| lr != plan.schedule.rate),
+                    (Flag::LocalLr, mode) => {
+                        mode.local().is_some_and(|local| local.rate != federated.local_lr)
+                    }
+                    (Flag::Rounds, Mode::Fedavg(fedavg)) => federated.rounds != Some(fedavg.rounds),
+                    (Flag::Epochs, _) => flags.epochs != Some(plan.training.passes),
+                    (Flag::Schedule, _) => flags.schedule.as_ref() != Some(&plan.schedule.shape),
+                    (Flag::Warmup, _) => flags.warmup != Some(plan.schedule.warm_up),
                     _ => false,
                 }
             }
@@ -145,7 +148,7 @@ impl RunConfig {
     /// Applies the learning rates and the length of the run.
     fn change_schedule(&self, plan: &mut Plan) -> Outcome<()> {
         let (flags, federated) = (&self.settings.optimization, &self.settings.federated);
-        if let (true, Some(lr)) = (self.given.has("lr"), self.lr()?) {
+        if let (true, Some(lr)) = (self.given.has(Flag::Lr), self.lr()?) {
             plan.schedule.rate = lr;
         }
         if let Some(shape) = &flags.schedule {
@@ -153,7 +156,7 @@ impl RunConfig {
         }
         plan.schedule.warm_up = flags.warmup.unwrap_or(plan.schedule.warm_up);
         plan.training.passes = flags.epochs.unwrap_or(plan.training.passes);
-        if let (true, Some(local)) = (self.given.has("local-lr"), plan.mode.local_mut()) {
+        if let (true, Some(local)) = (self.given.has(Flag::LocalLr), plan.mode.local_mut()) {
             local.rate = federated.local_lr;
         }
         if let Mode::Fedavg(fedavg) = &plan.mode {
@@ -176,18 +179,18 @@ impl RunConfig {
         (cluster.servers, cluster.dedicated) =
             (self.specified_servers().unwrap_or(servers), self.server_nodes() > 0);
         cluster.shards_per_server = flags.shards_per_server.unwrap_or(cluster.shards_per_server);
-        set(has("replicas"), &mut cluster.replicas, flags.replicas);
-        set(has("join-timeout"), &mut cluster.join_deadline_s, flags.join_timeout);
-        set(has("rejoin-timeout"), &mut cluster.rejoin_deadline_s, flags.rejoin_timeout);
-        set(has("lease"), &mut cluster.lease_s, flags.lease);
-        set(has("stall-timeout"), &mut cluster.stall_deadline_s, flags.stall_timeout);
-        set(has("no-shared-memory"), &mut plan.topology.shared_memory, false);
-        set(has("no-overlap"), &mut plan.training.overlap, false);
-        set(has("overlap"), &mut plan.training.overlap, true);
-        set(has("checkpoint-every"), &mut plan.checkpoints.every, self.checkpoints.every);
-        set(has("checkpoint-every"), &mut plan.checkpoints.adaptive, false);
-        set(has("keep"), &mut plan.checkpoints.keep, self.checkpoints.keep);
-        set(has("log"), &mut plan.log, self.log);
+        set(has(Flag::Replicas), &mut cluster.replicas, flags.replicas);
+        set(has(Flag::JoinTimeout), &mut cluster.join_deadline_s, flags.join_timeout);
+        set(has(Flag::RejoinTimeout), &mut cluster.rejoin_deadline_s, flags.rejoin_timeout);
+        set(has(Flag::Lease), &mut cluster.lease_s, flags.lease);
+        set(has(Flag::StallTimeout), &mut cluster.stall_deadline_s, flags.stall_timeout);
+        set(has(Flag::NoSharedMemory), &mut plan.topology.shared_memory, false);
+        set(has(Flag::NoOverlap), &mut plan.training.overlap, false);
+        set(has(Flag::Overlap), &mut plan.training.overlap, true);
+        set(has(Flag::CheckpointEvery), &mut plan.checkpoints.every, self.checkpoints.every);
+        set(has(Flag::CheckpointEvery), &mut plan.checkpoints.adaptive, false);
+        set(has(Flag::Keep), &mut plan.checkpoints.keep, self.checkpoints.keep);
+        set(has(Flag::Log), &mut plan.log, self.log);
     }
 
     /// Applies the number of workers. Where each worker is one client, the number of clients follows it.
@@ -235,7 +238,7 @@ impl RunConfig {
     }
 }
 
-fn differing_flag(plan: &Plan, flag: &str, is_typed: bool) -> Failure {
+fn differing_flag(plan: &Plan, flag: Flag, is_typed: bool) -> Failure {
     match is_typed {
         true => fixed_setting(plan, &format!("`--{flag}` differs from the value that it started with")),
         false => {

@@ -1,5 +1,7 @@
 //! Defines, in one table, which workloads and modes each flag applies to, and what it means when a run resumes.
 
+use std::fmt::Display;
+
 use windlass_common::plan::{CUSTOM_MODEL, Fedavg, LocalWork, Membership, Mode, Plan};
 use windlass_process::{Failure, Outcome};
 use windlass_runs::ModeName;
@@ -12,15 +14,14 @@ use super::hashed::HASH_BITS;
 use super::model_choice;
 use super::run_config::RunConfig;
 use super::table::select_all;
-use crate::args::{MembershipFlag, OrInf, ScaleFlag, Task};
+use crate::args::{Flag, MembershipFlag, OrInf, ScaleFlag, Task};
 use ModeName::{Async, Batchsync, Fedasync, Fedavg as FedavgMode, Fedbuff, Softsync, Ssp, Sync};
 use OnResume::{Changes, Keeps, Rejected};
 use Workloads::{All, ClientOptimizer, Custom, Hashed, NoScript, Recommender, Script, ServerOptimizer};
 
 /// One row of the table.
 pub(crate) struct Rule {
-    /// The flag, without its dashes.
-    pub(super) flag: &'static str,
+    pub(super) flag: Flag,
     workloads: Workloads,
     /// The modes that the flag applies to; empty for all modes.
     modes: &'static [ModeName],
@@ -71,133 +72,129 @@ const BUFFERED: &[ModeName] = &[Fedbuff, Softsync, Batchsync];
 const STALE: &[ModeName] = &[Async, Ssp, Softsync, Batchsync, Fedbuff, Fedasync];
 
 /// The flags that may accompany `--plan`, because they are not about the plan's content.
-const WITH_STORED_PLAN: [&str; 7] =
-    ["plan", "name", "run-dir", "init-from", "data", "worker-program", "nproc-per-worker"];
+#[rustfmt::skip]
+const WITH_STORED_PLAN: [Flag; 7] =
+    [Flag::Plan, Flag::Name, Flag::RunDir, Flag::InitFrom, Flag::Data, Flag::WorkerProgram, Flag::NprocPerWorker];
 
 /// The rules. A flag that is not listed, such as `--quiet`, is valid everywhere.
 #[rustfmt::skip]
 pub(super) const RULES: &[Rule] = &[
-    rule("plan",               NoScript,        ANY,       Rejected),
-    rule("name",               All,             ANY,       Rejected),
-    rule("run-dir",            All,             ANY,       Rejected),
-    rule("init-from",          All,             ANY,       Rejected),
-    rule("worker-program",     NoScript,        ANY,       Changes).dense_only(),
-    rule("checkpoint-every",   All,             ANY,       Changes),
-    rule("keep",               All,             ANY,       Changes),
-    rule("log",                All,             ANY,       Changes),
+    rule(Flag::Plan,             NoScript,        ANY,       Rejected),
+    rule(Flag::Name,             All,             ANY,       Rejected),
+    rule(Flag::RunDir,           All,             ANY,       Rejected),
+    rule(Flag::InitFrom,         All,             ANY,       Rejected),
+    rule(Flag::WorkerProgram,    NoScript,        ANY,       Changes).dense_only(),
+    rule(Flag::CheckpointEvery,  All,             ANY,       Changes),
+    rule(Flag::Keep,             All,             ANY,       Changes),
+    rule(Flag::Log,              All,             ANY,       Changes),
 
-    rule("mode",               All,             ANY,       Keeps(same_mode)),
-    rule("sync-every",         Custom,          ANY,       Keeps(|c, p| c.settings.mode.sync_every == p.training.interval.map(|i| i.every))),
-    rule("staleness",          All,             &[Ssp],    Keeps(|c, p| c.settings.mode.staleness.is_none_or(|OrInf(s)| matches!(p.mode, Mode::Ssp { staleness, .. } if staleness == s)))),
-    rule("backup",             All,             &[Sync],   Keeps(|c, p| p.mode == Mode::Sync { backup: c.settings.mode.backup.unwrap_or(0) })),
-    rule("buffer",             All,             BUFFERED,  Keeps(|c, p| c.settings.mode.buffer.is_none_or(|b| matches!(p.mode, Mode::Softsync { buffer, .. } | Mode::Fedbuff { buffer, .. } if buffer == b)))),
-    rule("staleness-scaling",  All,             STALE,     Keeps(same_scaling)),
-    rule("compensate",         All,             IMMEDIATE, Keeps(|c, p| c.settings.mode.compensate.filter(|&lambda| lambda != 0.0) == p.mode.compensation())),
-    rule("in-flight",          All,             IMMEDIATE, Keeps(|c, p| c.settings.mode.in_flight.unwrap_or(1) == p.training.interval.map_or(p.mode.in_flight(), |i| i.in_flight))),
+    rule(Flag::Mode,             All,             ANY,       Keeps(same_mode)),
+    rule(Flag::SyncEvery,        Custom,          ANY,       Keeps(|c, p| c.settings.mode.sync_every == p.training.interval.map(|i| i.every))),
+    rule(Flag::Staleness,        All,             &[Ssp],    Keeps(|c, p| c.settings.mode.staleness.is_none_or(|OrInf(s)| matches!(p.mode, Mode::Ssp { staleness, .. } if staleness == s)))),
+    rule(Flag::Backup,           All,             &[Sync],   Keeps(|c, p| p.mode == Mode::Sync { backup: c.settings.mode.backup.unwrap_or(0) })),
+    rule(Flag::Buffer,           All,             BUFFERED,  Keeps(|c, p| c.settings.mode.buffer.is_none_or(|b| matches!(p.mode, Mode::Softsync { buffer, .. } | Mode::Fedbuff { buffer, .. } if buffer == b)))),
+    rule(Flag::StalenessScaling, All,             STALE,     Keeps(same_scaling)),
+    rule(Flag::Compensate,       All,             IMMEDIATE, Keeps(|c, p| c.settings.mode.compensate.filter(|&lambda| lambda != 0.0) == p.mode.compensation())),
+    rule(Flag::InFlight,         All,             IMMEDIATE, Keeps(|c, p| c.settings.mode.in_flight.unwrap_or(1) == p.training.interval.map_or(p.mode.in_flight(), |i| i.in_flight))),
 
-    rule("model",              NoScript,        ANY,       Keeps(same_model)),
-    rule("variable",           NoScript,        ANY,       Keeps(|c, p| c.settings.custom.variables.is_empty() || c.settings.custom.variables == p.model.variables)).dense_only(),
-    rule("examples",           NoScript,        ANY,       Keeps(|c, p| c.settings.custom.examples.is_none_or(|n| n == p.data.train_examples))).dense_only(),
-    rule("data",               NoScript,        ANY,       Changes),
-    rule("label-column",       NoScript,        ANY,       Keeps(same_label_column)).not_for_ratings(),
-    rule("task",               NoScript,        ANY,       Keeps(|c, p| c.settings.data.task.is_none_or(|task| (task == Task::Regression) == p.is_regression()))),
-    rule("drop-column",        NoScript,        ANY,       Keeps(|c, p| select_all(&c.settings.data.drop_column, &p.data.schema.columns) == p.data.schema.dropped)).not_for_ratings(),
+    rule(Flag::Model,            NoScript,        ANY,       Keeps(same_model)),
+    rule(Flag::Variable,         NoScript,        ANY,       Keeps(|c, p| c.settings.custom.variables.is_empty() || c.settings.custom.variables == p.model.variables)).dense_only(),
+    rule(Flag::Examples,         NoScript,        ANY,       Keeps(|c, p| c.settings.custom.examples.is_none_or(|n| n == p.data.train_examples))).dense_only(),
+    rule(Flag::Data,             NoScript,        ANY,       Changes),
+    rule(Flag::LabelColumn,      NoScript,        ANY,       Keeps(same_label_column)).not_for_ratings(),
+    rule(Flag::Task,             NoScript,        ANY,       Keeps(|c, p| c.settings.data.task.is_none_or(|task| (task == Task::Regression) == p.is_regression()))),
+    rule(Flag::DropColumn,       NoScript,        ANY,       Keeps(|c, p| select_all(&c.settings.data.drop_column, &p.data.schema.columns) == p.data.schema.dropped)).not_for_ratings(),
     // The scale of a dense model depends on the data, so it is compared once they are loaded.
-    rule("scale",              NoScript,        ANY,       Keeps(same_hashed_scale)).not_for_ratings(),
-    rule("missing",            NoScript,        ANY,       Keeps(|c, p| c.settings.data.missing.is_none() && Family::of_plan(p) == Family::Dense || c.schema().missing.is_some() == p.data.schema.missing.is_some())).not_for_ratings(),
-    rule("decimal",            NoScript,        ANY,       Keeps(|c, p| c.schema().decimal == p.data.schema.decimal)).not_for_ratings(),
-    rule("categories",         NoScript,        ANY,       Keeps(|c, p| c.agrees_with_categories(&p.data.schema.categories, &p.data.schema.columns))).dense_only(),
-    rule("classes",            All,             ANY,       Keeps(|c, p| c.settings.data.classes.is_empty() || c.settings.data.classes == p.data.schema.classes)).not_for_ratings(),
-    rule("validation",         NoScript,        ANY,       Keeps(|c, p| p.model.name == CUSTOM_MODEL || c.settings.data.validation == p.data.validation)),
-    rule("categorical",        Hashed,          ANY,       Keeps(same_categorical)),
-    rule("hash-bits",          Hashed,          FEDERATED, Keeps(|c, p| p.hashed().is_some_and(|h| h.hash_bits == c.settings.data.hash_bits.or(Some(HASH_BITS))))),
-    rule("test-data",          NoScript,        ANY,       Changes),
-    rule("user-column",        Recommender,     ANY,       Keeps(|c, p| p.ratings().is_some_and(|r| is_inherited(c, "user-column") || c.settings.ratings.user_column == r.columns.user))),
-    rule("item-column",        Recommender,     ANY,       Keeps(|c, p| p.ratings().is_some_and(|r| is_inherited(c, "item-column") || c.settings.ratings.item_column == r.columns.item))),
-    rule("rating-column",      Recommender,     ANY,       Keeps(|c, p| p.ratings().is_some_and(|r| is_inherited(c, "rating-column") || c.settings.ratings.rating_column == r.columns.rating))),
-    rule("row-penalty",        Recommender,     ANY,       Keeps(|c, p| c.settings.ratings.row_penalty.is_none_or(|penalty| p.ratings().is_some_and(|r| r.row_penalty == penalty)))),
+    rule(Flag::Scale,            NoScript,        ANY,       Keeps(same_hashed_scale)).not_for_ratings(),
+    rule(Flag::Missing,          NoScript,        ANY,       Keeps(|c, p| c.settings.data.missing.is_none() && Family::of_plan(p) == Family::Dense || c.schema().missing.is_some() == p.data.schema.missing.is_some())).not_for_ratings(),
+    rule(Flag::Decimal,          NoScript,        ANY,       Keeps(|c, p| c.schema().decimal == p.data.schema.decimal)).not_for_ratings(),
+    rule(Flag::Categories,       NoScript,        ANY,       Keeps(|c, p| c.agrees_with_categories(&p.data.schema.categories, &p.data.schema.columns))).dense_only(),
+    rule(Flag::Classes,          All,             ANY,       Keeps(|c, p| c.settings.data.classes.is_empty() || c.settings.data.classes == p.data.schema.classes)).not_for_ratings(),
+    rule(Flag::Validation,       NoScript,        ANY,       Keeps(|c, p| p.model.name == CUSTOM_MODEL || c.settings.data.validation == p.data.validation)),
+    rule(Flag::Categorical,      Hashed,          ANY,       Keeps(same_categorical)),
+    rule(Flag::HashBits,         Hashed,          FEDERATED, Keeps(|c, p| p.hashed().is_some_and(|h| h.hash_bits == c.settings.data.hash_bits.or(Some(HASH_BITS))))),
+    rule(Flag::TestData,         NoScript,        ANY,       Changes),
+    rule(Flag::UserColumn,       Recommender,     ANY,       Keeps(|c, p| p.ratings().is_some_and(|r| is_inherited(c, Flag::UserColumn) || c.settings.ratings.user_column == r.columns.user))),
+    rule(Flag::ItemColumn,       Recommender,     ANY,       Keeps(|c, p| p.ratings().is_some_and(|r| is_inherited(c, Flag::ItemColumn) || c.settings.ratings.item_column == r.columns.item))),
+    rule(Flag::RatingColumn,     Recommender,     ANY,       Keeps(|c, p| p.ratings().is_some_and(|r| is_inherited(c, Flag::RatingColumn) || c.settings.ratings.rating_column == r.columns.rating))),
+    rule(Flag::RowPenalty,       Recommender,     ANY,       Keeps(|c, p| c.settings.ratings.row_penalty.is_none_or(|penalty| p.ratings().is_some_and(|r| r.row_penalty == penalty)))),
 
-    rule("workers",            All,             ANY,       Changes),
-    rule("nproc-per-worker",   Script,          ANY,       Changes),
-    rule("servers",            All,             ANY,       Changes),
-    rule("shards-per-server",  All,             ANY,       Changes),
-    rule("replicas",           All,             ANY,       Changes),
-    rule("no-shared-memory",   All,             ANY,       Changes),
-    rule("compute-threads",    NoScript,        ANY,       Keeps(|c, p| c.settings.cluster.compute_threads == p.training.compute_threads)).dense_only(),
-    rule("membership",         All,             ANY,       Keeps(|c, p| p.is_process_group() && is_left_to_script(c, "membership") || (c.settings.cluster.membership == MembershipFlag::Fixed) == (p.cluster.membership == Membership::Fixed))),
-    rule("workers-max",        All,             ANY,       Keeps(|c, p| c.settings.cluster.workers_max.is_none_or(|workers_max| p.cluster.membership == Membership::Elastic { workers_max }))),
-    rule("join-timeout",       All,             ANY,       Changes),
-    rule("rejoin-timeout",     All,             ANY,       Changes),
-    rule("lease",              All,             ANY,       Changes),
-    rule("stall-timeout",      All,             ANY,       Changes),
+    rule(Flag::Workers,          All,             ANY,       Changes),
+    rule(Flag::NprocPerWorker,   Script,          ANY,       Changes),
+    rule(Flag::Servers,          All,             ANY,       Changes),
+    rule(Flag::ShardsPerServer,  All,             ANY,       Changes),
+    rule(Flag::Replicas,         All,             ANY,       Changes),
+    rule(Flag::NoSharedMemory,   All,             ANY,       Changes),
+    rule(Flag::ComputeThreads,   NoScript,        ANY,       Keeps(|c, p| c.settings.cluster.compute_threads == p.training.compute_threads)).dense_only(),
+    rule(Flag::Membership,       All,             ANY,       Keeps(|c, p| p.is_process_group() && is_left_to_script(c, Flag::Membership) || (c.settings.cluster.membership == MembershipFlag::Fixed) == (p.cluster.membership == Membership::Fixed))),
+    rule(Flag::WorkersMax,       All,             ANY,       Keeps(|c, p| c.settings.cluster.workers_max.is_none_or(|workers_max| p.cluster.membership == Membership::Elastic { workers_max }))),
+    rule(Flag::JoinTimeout,      All,             ANY,       Changes),
+    rule(Flag::RejoinTimeout,    All,             ANY,       Changes),
+    rule(Flag::Lease,            All,             ANY,       Changes),
+    rule(Flag::StallTimeout,     All,             ANY,       Changes),
 
-    rule("epochs",             NoScript,        ANY,       Changes),
-    rule("batch-size",         NoScript,        ANY,       Keeps(|c, p| p.mode.local().map_or(is_left_to_data(c, p, "batch-size") || c.batch_size_for(Family::of_plan(p)) == Some(p.training.batch), |local| local.batch == local_work(c).batch))),
-    rule("lr",                 ServerOptimizer, ANY,       Changes),
-    rule("optimizer",          ServerOptimizer, ANY,       Keeps(same_optimizer)),
-    rule("weight-decay",       ServerOptimizer, ANY,       Keeps(|c, p| c.settings.optimization.weight_decay.is_none_or(|decay| { p.optimizer }.weight_decay_mut().copied() == Some(decay)))),
-    rule("schedule",           ServerOptimizer, ANY,       Changes),
-    rule("warmup",             ServerOptimizer, ANY,       Changes),
-    rule("seed",               All,             ANY,       Keeps(|c, p| c.has_random_seed() || c.settings.optimization.seed == p.seed)),
-    rule("evaluate-every",     All,             ANY,       Keeps(|c, p| c.settings.optimization.evaluate_every.is_none_or(|n| n == p.training.evaluate_every))),
-    rule("metric",             All,             ANY,       Keeps(|c, p| c.settings.optimization.metric.as_ref().is_none_or(|metric| *metric == p.ranking_metric()))),
-    rule("push-codec",         All,             ANY,       Keeps(|c, p| c.settings.compression.push_codec == p.codecs.push)),
-    rule("pull-codec",         All,             ANY,       Keeps(|c, p| c.settings.compression.pull_codec == p.codecs.pull)),
-    rule("no-overlap",         All,             ANY,       Changes).dense_only(),
-    rule("overlap",            Script,          &[Async, Ssp, Softsync, Batchsync], Changes),
+    rule(Flag::Epochs,           NoScript,        ANY,       Changes),
+    rule(Flag::BatchSize,        NoScript,        ANY,       Keeps(|c, p| p.mode.local().map_or(is_left_to_data(c, p, Flag::BatchSize) || c.batch_size_for(Family::of_plan(p)) == Some(p.training.batch), |local| local.batch == local_work(c).batch))),
+    rule(Flag::Lr,               ServerOptimizer, ANY,       Changes),
+    rule(Flag::Optimizer,        ServerOptimizer, ANY,       Keeps(same_optimizer)),
+    rule(Flag::WeightDecay,      ServerOptimizer, ANY,       Keeps(|c, p| c.settings.optimization.weight_decay.is_none_or(|decay| { p.optimizer }.weight_decay_mut().copied() == Some(decay)))),
+    rule(Flag::Schedule,         ServerOptimizer, ANY,       Changes),
+    rule(Flag::Warmup,           ServerOptimizer, ANY,       Changes),
+    rule(Flag::Seed,             All,             ANY,       Keeps(|c, p| c.has_random_seed() || c.settings.optimization.seed == p.seed)),
+    rule(Flag::EvaluateEvery,    All,             ANY,       Keeps(|c, p| c.settings.optimization.evaluate_every.is_none_or(|n| n == p.training.evaluate_every))),
+    rule(Flag::Metric,           All,             ANY,       Keeps(|c, p| c.settings.optimization.metric.as_ref().is_none_or(|metric| *metric == p.ranking_metric()))),
+    rule(Flag::PushCodec,        All,             ANY,       Keeps(|c, p| c.settings.compression.push_codec == p.codecs.push)),
+    rule(Flag::PullCodec,        All,             ANY,       Keeps(|c, p| c.settings.compression.pull_codec == p.codecs.pull)),
+    rule(Flag::NoOverlap,        All,             ANY,       Changes).dense_only(),
+    rule(Flag::Overlap,          Script,          &[Async, Ssp, Softsync, Batchsync], Changes),
 
-    rule("clients",            NoScript,        ANY,       Keeps(|c, p| c.settings.federated.clients.is_none_or(|n| n == p.clients.count))).not_for_ratings(),
-    rule("partition",          All,             ANY,       Keeps(|c, p| c.settings.federated.partition == p.clients.partition)).not_for_ratings(),
-    rule("client-holdout",     NoScript,        ANY,       Keeps(|c, p| c.settings.federated.client_holdout == p.clients.held_out)).dense_only(),
-    rule("feature-noise",      NoScript,        ANY,       Keeps(|c, p| c.settings.federated.feature_noise == p.clients.feature_noise)).dense_only(),
-    rule("rounds",             All,             ROUNDS,    Changes),
-    rule("fraction",           All,             ROUNDS,    Keeps(|c, p| c.settings.federated.fraction.is_none_or(|f| rounds(p, |r| r.cohort == cohort_of(f, initial_clients(c, p)))))),
-    rule("cohort",             All,             ROUNDS,    Keeps(|c, p| c.settings.federated.cohort.is_none_or(|n| rounds(p, |r| r.cohort == n)))),
-    rule("ask",                All,             ROUNDS,    Keeps(|c, p| c.settings.federated.ask.is_none_or(|n| rounds(p, |r| r.asked == n)))),
-    rule("quorum",             All,             ROUNDS,    Keeps(|c, p| c.settings.federated.quorum.is_none_or(|n| rounds(p, |r| r.quorum == n)))),
-    rule("round-deadline",     All,             ROUNDS,    Keeps(|c, p| rounds(p, |r| r.deadline_ms.map(u128::from) == c.settings.federated.round_deadline.map(|time| time.as_millis())))),
-    rule("sampler",            All,             ROUNDS,    Keeps(|c, p| rounds(p, |r| r.sampler == c.settings.federated.sampler))).neutral("uniform"),
-    rule("client-weighting",   All,             ROUNDS,    Keeps(|c, p| is_left_to_script(c, "client-weighting") || rounds(p, |r| r.weights == weights(c, None)))).neutral("examples"),
-    rule("aggregate",          All,             ROUNDS,    Keeps(RunConfig::has_rule_of)).neutral("mean"),
-    rule("weight-max",         All,             ROUNDS,    Keeps(|c, p| c.settings.federated.weight_max == p.aggregation.weight_max)),
-    rule("hosting",            All,             ROUNDS,    Keeps(|c, p| is_left_to_script(c, "hosting") || rounds(p, |r| r.hosting == hosting(c, None)))),
-    rule("local-epochs",       All,             FEDERATED, Keeps(|c, p| same_local(c, p, |l| l.passes))).neutral("1"),
-    rule("local-steps",        NoScript,        FEDERATED, Keeps(|c, p| same_local(c, p, |l| l.steps))),
-    rule("local-lr",           ClientOptimizer, FEDERATED, Changes).neutral("0.1"),
-    rule("local-lr-decay",     NoScript,        FEDERATED, Keeps(|c, p| same_local(c, p, |l| l.rate_decay))).neutral("1"),
-    rule("local-momentum",     NoScript,        FEDERATED, Keeps(|c, p| same_local(c, p, |l| l.momentum))).neutral("0"),
-    rule("local-weight-decay", NoScript,        FEDERATED, Keeps(|c, p| same_local(c, p, |l| l.weight_decay))).neutral("0"),
-    rule("clip-norm",          NoScript,        FEDERATED, Keeps(|c, p| same_local(c, p, |l| l.clip_norm))),
-    rule("proximal",           NoScript,        FEDERATED, Keeps(|c, p| same_local(c, p, |l| l.proximal))).neutral("0"),
-    rule("stragglers",         NoScript,        FEDERATED, Keeps(|c, p| same_local(c, p, |l| l.stragglers))).neutral("0"),
-    rule("straggler-work",     All,             FEDERATED, Keeps(|c, p| same_local(c, p, |l| l.straggler_work))).neutral("kept"),
+    rule(Flag::Clients,          NoScript,        ANY,       Keeps(|c, p| c.settings.federated.clients.is_none_or(|n| n == p.clients.count))).not_for_ratings(),
+    rule(Flag::Partition,        All,             ANY,       Keeps(|c, p| c.settings.federated.partition == p.clients.partition)).not_for_ratings(),
+    rule(Flag::ClientHoldout,    NoScript,        ANY,       Keeps(|c, p| c.settings.federated.client_holdout == p.clients.held_out)).dense_only(),
+    rule(Flag::FeatureNoise,     NoScript,        ANY,       Keeps(|c, p| c.settings.federated.feature_noise == p.clients.feature_noise)).dense_only(),
+    rule(Flag::Rounds,           All,             ROUNDS,    Changes),
+    rule(Flag::Fraction,         All,             ROUNDS,    Keeps(|c, p| c.settings.federated.fraction.is_none_or(|f| rounds(p, |r| r.cohort == cohort_of(f, initial_clients(c, p)))))),
+    rule(Flag::Cohort,           All,             ROUNDS,    Keeps(|c, p| c.settings.federated.cohort.is_none_or(|n| rounds(p, |r| r.cohort == n)))),
+    rule(Flag::Ask,              All,             ROUNDS,    Keeps(|c, p| c.settings.federated.ask.is_none_or(|n| rounds(p, |r| r.asked == n)))),
+    rule(Flag::Quorum,           All,             ROUNDS,    Keeps(|c, p| c.settings.federated.quorum.is_none_or(|n| rounds(p, |r| r.quorum == n)))),
+    rule(Flag::RoundDeadline,    All,             ROUNDS,    Keeps(|c, p| rounds(p, |r| r.deadline_ms.map(u128::from) == c.settings.federated.round_deadline.map(|time| time.as_millis())))),
+    rule(Flag::Sampler,          All,             ROUNDS,    Keeps(|c, p| rounds(p, |r| r.sampler == c.settings.federated.sampler))).neutral("uniform"),
+    rule(Flag::ClientWeighting,  All,             ROUNDS,    Keeps(|c, p| is_left_to_script(c, Flag::ClientWeighting) || rounds(p, |r| r.weights == weights(c, None)))).neutral("examples"),
+    rule(Flag::Aggregate,        All,             ROUNDS,    Keeps(RunConfig::has_rule_of)).neutral("mean"),
+    rule(Flag::WeightMax,        All,             ROUNDS,    Keeps(|c, p| c.settings.federated.weight_max == p.aggregation.weight_max)),
+    rule(Flag::Hosting,          All,             ROUNDS,    Keeps(|c, p| is_left_to_script(c, Flag::Hosting) || rounds(p, |r| r.hosting == hosting(c, None)))),
+    rule(Flag::LocalEpochs,      All,             FEDERATED, Keeps(|c, p| same_local(c, p, |l| l.passes))).neutral("1"),
+    rule(Flag::LocalSteps,       NoScript,        FEDERATED, Keeps(|c, p| same_local(c, p, |l| l.steps))),
+    rule(Flag::LocalLr,          ClientOptimizer, FEDERATED, Changes).neutral("0.1"),
+    rule(Flag::LocalLrDecay,     NoScript,        FEDERATED, Keeps(|c, p| same_local(c, p, |l| l.rate_decay))).neutral("1"),
+    rule(Flag::LocalMomentum,    NoScript,        FEDERATED, Keeps(|c, p| same_local(c, p, |l| l.momentum))).neutral("0"),
+    rule(Flag::LocalWeightDecay, NoScript,        FEDERATED, Keeps(|c, p| same_local(c, p, |l| l.weight_decay))).neutral("0"),
+    rule(Flag::ClipNorm,         NoScript,        FEDERATED, Keeps(|c, p| same_local(c, p, |l| l.clip_norm))),
+    rule(Flag::Proximal,         NoScript,        FEDERATED, Keeps(|c, p| same_local(c, p, |l| l.proximal))).neutral("0"),
+    rule(Flag::Stragglers,       NoScript,        FEDERATED, Keeps(|c, p| same_local(c, p, |l| l.stragglers))).neutral("0"),
+    rule(Flag::StragglerWork,    All,             FEDERATED, Keeps(|c, p| same_local(c, p, |l| l.straggler_work))).neutral("kept"),
 
-    rule("dp-clip",            All,             ROUNDS,    Keeps(|c, p| c.settings.privacy.dp_clip == p.aggregator.privacy.map(|dp| dp.clip))),
-    rule("dp-epsilon",         All,             ROUNDS,    Keeps(|c, p| c.settings.privacy.dp_epsilon == p.aggregator.privacy.and_then(|dp| dp.epsilon_max))),
-    rule("dp-noise",           All,             ROUNDS,    Keeps(|c, p| c.settings.privacy.dp_noise.is_none_or(|z| p.aggregator.privacy.is_some_and(|dp| dp.noise == z)))),
-    rule("dp-delta",           All,             ROUNDS,    Keeps(|c, p| p.aggregator.privacy.map_or(!c.given.has("dp-delta"), |dp| dp.delta == c.settings.privacy.delta()))),
+    rule(Flag::DpClip,           All,             ROUNDS,    Keeps(|c, p| c.settings.privacy.dp_clip == p.aggregator.privacy.map(|dp| dp.clip))),
+    rule(Flag::DpEpsilon,        All,             ROUNDS,    Keeps(|c, p| c.settings.privacy.dp_epsilon == p.aggregator.privacy.and_then(|dp| dp.epsilon_max))),
+    rule(Flag::DpNoise,          All,             ROUNDS,    Keeps(|c, p| c.settings.privacy.dp_noise.is_none_or(|z| p.aggregator.privacy.is_some_and(|dp| dp.noise == z)))),
+    rule(Flag::DpDelta,          All,             ROUNDS,    Keeps(|c, p| p.aggregator.privacy.map_or(!c.given.has(Flag::DpDelta), |dp| dp.delta == c.settings.privacy.delta()))),
 
-    rule("step-time",          All,             ANY,       Keeps(|c, p| c.settings.emulation.step_time == p.heterogeneity.step_time)),
-    rule("slow-workers",       All,             ANY,       Keeps(|c, p| c.settings.emulation.slow_workers == p.heterogeneity.slow_workers)),
-    rule("slow-factor",        All,             ANY,       Keeps(|c, p| c.settings.emulation.slow_factor == p.heterogeneity.slow_factor)),
-    rule("slow-pattern",       All,             ANY,       Keeps(|c, p| c.settings.emulation.slow_pattern == p.heterogeneity.slow_pattern)),
-    rule("client-dropout",     NoScript,        FEDERATED, Keeps(|c, p| c.settings.emulation.client_dropout == p.heterogeneity.dropout)).neutral("0"),
-    rule("link-rate",          All,             ANY,       Keeps(|c, p| c.settings.emulation.link_rate == p.heterogeneity.link_rate)),
-    rule("server-link-rate",   All,             ANY,       Keeps(|c, p| c.settings.emulation.server_link_rate == p.heterogeneity.server_link_rate)),
-    rule("link-latency",       All,             ANY,       Keeps(|c, p| c.settings.emulation.link_latency == p.heterogeneity.link_latency)),
+    rule(Flag::StepTime,         All,             ANY,       Keeps(|c, p| c.settings.emulation.step_time == p.heterogeneity.step_time)),
+    rule(Flag::SlowWorkers,      All,             ANY,       Keeps(|c, p| c.settings.emulation.slow_workers == p.heterogeneity.slow_workers)),
+    rule(Flag::SlowFactor,       All,             ANY,       Keeps(|c, p| c.settings.emulation.slow_factor == p.heterogeneity.slow_factor)),
+    rule(Flag::SlowPattern,      All,             ANY,       Keeps(|c, p| c.settings.emulation.slow_pattern == p.heterogeneity.slow_pattern)),
+    rule(Flag::ClientDropout,    NoScript,        FEDERATED, Keeps(|c, p| c.settings.emulation.client_dropout == p.heterogeneity.dropout)).neutral("0"),
+    rule(Flag::LinkRate,         All,             ANY,       Keeps(|c, p| c.settings.emulation.link_rate == p.heterogeneity.link_rate)),
+    rule(Flag::ServerLinkRate,   All,             ANY,       Keeps(|c, p| c.settings.emulation.server_link_rate == p.heterogeneity.server_link_rate)),
+    rule(Flag::LinkLatency,      All,             ANY,       Keeps(|c, p| c.settings.emulation.link_latency == p.heterogeneity.link_latency)),
 ];
 
-const fn rule(
-    flag: &'static str,
-    workloads: Workloads,
-    modes: &'static [ModeName],
-    on_resume: OnResume,
-) -> Rule {
+const fn rule(flag: Flag, workloads: Workloads, modes: &'static [ModeName], on_resume: OnResume) -> Rule {
     Rule { flag, workloads, modes, on_resume, neutral: None, supports_ratings: true, supports_hashed: true }
 }
 
-/// The rule of a flag, which has no leading dashes.
-pub(crate) fn rule_of(flag: &str) -> Option<&'static Rule> {
+/// The rule of a flag, if the table has one.
+pub(crate) fn rule_of(flag: Flag) -> Option<&'static Rule> {
     RULES.iter().find(|rule| rule.flag == flag)
 }
 
@@ -261,11 +258,11 @@ impl Rule {
     pub(crate) fn check(&self, scope: Scope, value: Option<&str>) -> Outcome<()> {
         let flag = self.flag;
         self.check_workload(scope)?;
-        if flag == "overlap" && self.modes.contains(&scope.mode) {
+        if flag == Flag::Overlap && self.modes.contains(&scope.mode) {
             return check_overlap(scope);
         }
         // Workers that take local steps overlap their own pushes, in any mode.
-        let is_exempt = flag == "in-flight" && scope.has_interval || self.is_neutral(value);
+        let is_exempt = flag == Flag::InFlight && scope.has_interval || self.is_neutral(value);
         if self.modes.is_empty() || self.modes.contains(&scope.mode) || is_exempt {
             return Ok(());
         }
@@ -283,7 +280,7 @@ impl Rule {
         let not_with_script = || Failure::usage(format!("`--{}` cannot be used with a script", self.flag));
         match self.workloads {
             Script if !scope.is_script => Err(requires_script(self.flag)),
-            NoScript if scope.is_script && self.flag == "plan" => Err(not_with_script()
+            NoScript if scope.is_script && self.flag == Flag::Plan => Err(not_with_script()
                 .with_hint("omit it, and pass flags such as `--mode` and `--workers` directly")),
             NoScript if scope.is_script => Err(not_with_script()
                 .with_hint("the script defines its own model, data and training loop, so set this in the script")),
@@ -299,7 +296,7 @@ impl Rule {
             Hashed if scope.family.is_some_and(|family| family != Family::Hashed) => Err(Failure::usage(format!("`--{}` requires `--model logistic`, `linear` or `fm:FACTORS`", self.flag))
                 .with_hint("choose one of them, or remove the flag; dense models take `--categories COLUMN=VALUE,...`")),
             _ if scope.family == Some(Family::Hashed) && !self.supports_hashed => Err(Failure::usage(format!("`--{}` cannot be used with logistic, linear or fm", self.flag))
-                .with_hint(if self.flag == "categories" { "use `--categorical COLUMN`" } else { "remove the flag, which only dense models support" })),
+                .with_hint(if self.flag == Flag::Categories { "use `--categorical COLUMN`" } else { "remove the flag, which only dense models support" })),
             Custom if !scope.has_custom_model => Err(local_steps_need_a_script()),
             _ => Ok(()),
         }
@@ -325,14 +322,14 @@ fn check_overlap(scope: Scope) -> Outcome<()> {
 }
 
 /// The error for a flag that only applies to scripts.
-pub(crate) fn requires_script(flag: &str) -> Failure {
+pub(crate) fn requires_script(flag: impl Display) -> Failure {
     Failure::usage(format!("`--{flag}` requires a script"))
         .with_hint("add `-- python train.py`, or remove the flag")
 }
 
-fn not_for_ratings(flag: &str) -> Failure {
+fn not_for_ratings(flag: Flag) -> Failure {
     Failure::usage(format!("`--{flag}` cannot be used with `--model mf`")).with_hint(match flag {
-        "label-column" => "use `--rating-column`",
+        Flag::LabelColumn => "use `--rating-column`",
         _ => "remove the flag, which does not apply to ratings",
     })
 }
@@ -353,10 +350,10 @@ pub(super) fn check(config: &RunConfig) -> Outcome<()> {
     let scope = Scope::of(config);
     // Only rank 0 needs the run of `--init-from`. It reports an unreadable one when it completes the plan.
     let is_model_unknown =
-        is_inherited(config, "model") && !scope.has_custom_model && config.requested_model().is_err();
+        is_inherited(config, Flag::Model) && !scope.has_custom_model && config.requested_model().is_err();
     for rule in typed(config) {
         // A plan only names its custom rule, so the launcher needs the flag too.
-        if config.stored_plan.is_some() && rule.flag == "aggregate" && config.rule_source().is_some() {
+        if config.stored_plan.is_some() && rule.flag == Flag::Aggregate && config.rule_source().is_some() {
             continue;
         }
         if config.stored_plan.is_some() && !scope.is_script && !WITH_STORED_PLAN.contains(&rule.flag) {
@@ -380,7 +377,7 @@ pub(super) fn check_with_model(config: &RunConfig, plan: &Plan) -> Outcome<()> {
 }
 
 /// Whether a flag is omitted, so that its setting follows from the data of a model with hashed features.
-fn is_left_to_data(config: &RunConfig, plan: &Plan, flag: &str) -> bool {
+fn is_left_to_data(config: &RunConfig, plan: &Plan, flag: Flag) -> bool {
     plan.hashed().is_some() && !config.given.has(flag)
 }
 
@@ -404,23 +401,23 @@ fn same_mode(config: &RunConfig, plan: &Plan) -> bool {
 }
 
 /// Whether a flag is omitted, so that its setting follows from what the script declared when the run began.
-fn is_left_to_script(config: &RunConfig, flag: &str) -> bool {
+fn is_left_to_script(config: &RunConfig, flag: Flag) -> bool {
     config.workload.script().is_some() && !config.given.has(flag)
 }
 
 /// Whether a flag is omitted, so that its setting comes from the run that `--init-from` names.
-fn is_inherited(config: &RunConfig, flag: &str) -> bool {
+fn is_inherited(config: &RunConfig, flag: Flag) -> bool {
     config.init_from.is_some() && !config.given.has(flag)
 }
 
 fn same_label_column(config: &RunConfig, plan: &Plan) -> bool {
     let planned = plan.data.label_column.as_str();
     select_columns(&config.settings.data.label_column, &plan.data.schema.columns) == [planned]
-        || !config.given.has("label-column") && OTHER_LABEL_COLUMNS.contains(&planned)
+        || !config.given.has(Flag::LabelColumn) && OTHER_LABEL_COLUMNS.contains(&planned)
 }
 
 fn same_optimizer(config: &RunConfig, plan: &Plan) -> bool {
-    plan.mode.local().is_some() && is_left_to_script(config, "optimizer")
+    plan.mode.local().is_some() && is_left_to_script(config, Flag::Optimizer)
         || config.optimizer_for(plan).is_ok_and(|optimizer| optimizer == plan.optimizer)
 }
 
@@ -434,7 +431,7 @@ fn same_scaling(config: &RunConfig, plan: &Plan) -> bool {
 fn same_model(config: &RunConfig, plan: &Plan) -> bool {
     match config.workload.has_custom_model() {
         true => plan.model.name == CUSTOM_MODEL,
-        false if is_inherited(config, "model") => true,
+        false if is_inherited(config, Flag::Model) => true,
         false => match &config.settings.data.model {
             Some(name) => {
                 *name == plan.model.name

@@ -16,7 +16,9 @@ use windlass_worker::data::is_table;
 use super::budget::Budget;
 use super::model_spec::ModelSpec;
 use super::placeholders;
-use crate::args::{FlowerFlags, Given, LearningRate, LogFlag, MembershipFlag, SourceFlags, TrainingFlags};
+use crate::args::{
+    Flag, FlowerFlags, Given, LearningRate, LogFlag, MembershipFlag, SourceFlags, TrainingFlags,
+};
 
 /// The default learning rate grows with the number of gradients per step, up to this factor.
 pub(super) const LR_FACTOR_MAX: u32 = 4;
@@ -149,7 +151,7 @@ impl RunConfig {
     }
 
     fn with_workload(mut workload: Workload, flags: &SourceFlags, given: Given) -> Outcome<Self> {
-        let lr = given.has("local-lr").then_some(flags.training.federated.local_lr);
+        let lr = given.has(Flag::LocalLr).then_some(flags.training.federated.local_lr);
         let script_lr = workload.fill_lr(lr);
         if placeholders::is_value(workload.script().unwrap_or_default(), placeholders::LR) {
             return Err(Failure::usage("the script's arguments have {lr}, but there is no `--local-lr`")
@@ -159,7 +161,7 @@ impl RunConfig {
             script_lr,
             checkpoints: Checkpoints {
                 every: flags.checkpoint_every,
-                adaptive: !given.has("checkpoint-every"),
+                adaptive: !given.has(Flag::CheckpointEvery),
                 keep: flags.keep,
             },
             log: match flags.log {
@@ -215,7 +217,7 @@ impl RunConfig {
 
     /// Whether the run trains a script, and the user has not chosen its seed.
     pub(crate) fn has_random_seed(&self) -> bool {
-        self.workload.script().is_some() && !self.given.has("seed") && self.stored_plan.is_none()
+        self.workload.script().is_some() && !self.given.has(Flag::Seed) && self.stored_plan.is_none()
     }
 
     /// Derives such a seed from `entropy`, or else from the operating system's. A resumed run retains its own.
@@ -241,7 +243,7 @@ impl RunConfig {
     /// The number of workers, if `--workers` or `--plan` specifies it.
     pub(crate) fn specified_workers(&self) -> Option<u32> {
         let planned = self.stored_plan.as_ref().map(|plan| plan.cluster.workers);
-        planned.or(self.given.has("workers").then_some(self.settings.cluster.workers))
+        planned.or(self.given.has(Flag::Workers).then_some(self.settings.cluster.workers))
     }
 
     /// The most workers that may join, if `--workers-max` or `--plan` specifies it.
@@ -332,14 +334,16 @@ fn expand_diloco(settings: &mut TrainingFlags, given: &Given) {
     settings.mode.name = ModeName::Sync;
     settings.mode.sync_every.get_or_insert(Cadence::Steps(100));
     settings.optimization.lr.get_or_insert(LearningRate::Value(0.7));
-    if !given.has("membership") {
+    if !given.has(Flag::Membership) {
         settings.cluster.membership = MembershipFlag::Elastic;
     }
-    if !given.has("optimizer") {
+    if !given.has(Flag::Optimizer) {
         settings.optimization.optimizer = "nesterov".parse().expect("the optimizer exists");
     }
     let codecs = &mut settings.compression;
-    for (flag, codec) in [("push-codec", &mut codecs.push_codec), ("pull-codec", &mut codecs.pull_codec)] {
+    for (flag, codec) in
+        [(Flag::PushCodec, &mut codecs.push_codec), (Flag::PullCodec, &mut codecs.pull_codec)]
+    {
         if !given.has(flag) {
             *codec = "int8".parse().expect("the codec exists");
         }

@@ -53,7 +53,8 @@ fn script(elements: u64) -> ModelSpec {
 fn the_table_covers_exactly_the_flags_that_go_into_a_plan() {
     let command = SourceFlags::augment_args(clap::Command::new("flags"));
     let flags = command.get_arguments().filter_map(|flag| flag.get_long()).chain(["run-dir", "init-from"]);
-    assert_eq!(flags.collect::<BTreeSet<_>>(), RULES.iter().map(|rule| rule.flag).collect());
+    let listed = RULES.iter().map(|rule| rule.flag.to_string());
+    assert_eq!(BTreeSet::from_iter(flags.map(str::to_owned)), listed.collect());
 }
 
 #[test]
@@ -440,8 +441,10 @@ fn every_fixed_flag_may_be_repeated_but_not_changed() {
             );
         }
     }
-    let fixed =
-        RULES.iter().filter(|rule| matches!(rule.on_resume, OnResume::Keeps(_))).map(|rule| rule.flag);
+    let fixed = RULES
+        .iter()
+        .filter(|rule| matches!(rule.on_resume, OnResume::Keeps(_)))
+        .map(|rule| rule.flag.to_string());
     let untested: Vec<_> = fixed.filter(|flag| cases.iter().all(|case| case.1 != *flag)).collect();
     assert_eq!(
         untested,

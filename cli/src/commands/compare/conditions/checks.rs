@@ -4,8 +4,9 @@ use windlass_process::{Failure, Outcome};
 use windlass_runs::ModeName;
 
 use super::modes::find_row;
-use super::{Conditions, is_lr, rule};
+use super::{Conditions, is_lr};
 use crate::args::{CompareFlags, Flag, FlagSet, ModeSetting, ModeSpec};
+use crate::config::rules::rule_of;
 
 const PLACEHOLDER_HINT: &str = "put {lr} in the script's arguments, as in `-- python train.py --lr {lr}`";
 
@@ -23,7 +24,7 @@ impl Conditions {
         }
         self.modes
             .iter()
-            .try_for_each(|&mode| rule(flag).map_or(Ok(()), |rule| rule.check_workload(self.scope(mode))))
+            .try_for_each(|&mode| rule_of(flag).map_or(Ok(()), |rule| rule.check_workload(self.scope(mode))))
     }
 
     pub(super) fn check_effects(&self) -> Outcome<()> {

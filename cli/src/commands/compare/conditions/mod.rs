@@ -16,7 +16,7 @@ use crate::args::{
 };
 use crate::config::budget::{Budget, EvaluateEvery};
 use crate::config::placeholders::{self, SCRIPT_LR};
-use crate::config::rules::{Rule, Scope, rule_of};
+use crate::config::rules::{Scope, rule_of};
 use crate::config::{Planned, RunConfig, Workload, batch_size, check_command, workload};
 use modes::{SHARED, check_modes, check_varied, find_row};
 
@@ -382,7 +382,7 @@ impl Conditions {
                     && self.modes.iter().all(|other| other.name != ModeName::Diloco)
             }
             Flag::DpEpsilon | Flag::DpNoise | Flag::DpDelta if self.is_nonprivate_reference(mode) => false,
-            _ => rule(flag).is_some_and(|rule| rule.check(self.scope(mode), set.text(flag)).is_ok()),
+            _ => rule_of(flag).is_some_and(|rule| rule.check(self.scope(mode), set.text(flag)).is_ok()),
         }
     }
 
@@ -447,10 +447,6 @@ fn parameter_flag(mode: ModeName) -> Option<(Flag, Assign)> {
 }
 
 type Assign = fn(&mut TrainingFlags, u32);
-
-fn rule(flag: Flag) -> Option<&'static Rule> {
-    rule_of(&flag.to_string())
-}
 
 /// Whether a flag can be the learning rate of a mode's gradient steps.
 fn is_lr(flag: Flag) -> bool {
