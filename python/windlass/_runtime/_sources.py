@@ -5,6 +5,7 @@ import inspect
 import os
 import sys
 import sysconfig
+import time
 from collections.abc import Iterator
 from types import FrameType
 
@@ -12,6 +13,20 @@ from types import FrameType
 _FILE_VARIABLE = "WINDLASS_MODULES_FILE"
 
 _modules_seen = 0
+# When the script began to import each module, in microseconds since 1970.
+_import_times: dict[str, int] = {}
+
+
+class _ImportClock:
+    """An import hook that finds nothing. A module that is written before its import has not been edited."""
+
+    @staticmethod
+    def find_spec(name: str, *_: object) -> None:
+        _import_times.setdefault(name, time.time_ns() // 1000)
+
+
+if _FILE_VARIABLE in os.environ:
+    sys.meta_path.insert(0, _ImportClock)
 
 
 @atexit.register
@@ -25,7 +40,8 @@ def record_user_modules() -> None:
     _modules_seen = len(sys.modules)
     # A single unbuffered write keeps the lines of different processes apart.
     with open(path, "ab", buffering=0) as file:
-        file.write("".join(f"{source}\n" for source in user_modules()).encode())
+        lines = (f"{_import_times.get(name, 0)} {source}\n" for source, name in user_modules().items())
+        file.write("".join(lines).encode())
 
 
 def is_user_file(path: str) -> bool:

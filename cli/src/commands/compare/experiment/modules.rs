@@ -1,10 +1,10 @@
 //! Collects the user's modules that a script imports, so that editing one invalidates the script's results.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tempfile::NamedTempFile;
 use windlass_common::exit::Exit;
@@ -16,7 +16,8 @@ use crate::launcher::source_files;
 /// Replaces the hash of a file that changed during the run. It matches no content.
 const CHANGED: &str = "changed during the run";
 
-/// A temporary file to which every process of a script appends one path per line.
+/// A temporary file to which every process of a script appends its modules. A line has the time of the import, or 0 if
+/// that is unknown, and the path.
 pub(super) struct ImportedModules {
     list: NamedTempFile,
     /// The scripts that the command names. They need not be Python's.
@@ -28,7 +29,7 @@ pub(super) struct ImportedModules {
 #[derive(Debug, Default)]
 pub(in crate::commands::compare) struct Sources {
     hashes: FileHashes,
-    /// The files that were written during the run.
+    /// The files that were written during the run, and possibly after their import.
     written: BTreeSet<String>,
 }
 
@@ -49,7 +50,7 @@ impl Sources {
             let is_written = later.written.contains(&path);
             match self.hashes.insert(path.clone(), hash.clone()) {
                 None => self.written.extend(is_written.then_some(path)),
-                // A module that the script itself generates is written in every run.
+                // A module that the script generates before it imports Windlass may be written in every run.
                 Some(earlier) if earlier != hash || self.written.contains(&path) && !is_written => {
                     return Some(path);
                 }
@@ -75,11 +76,17 @@ impl ImportedModules {
     pub(super) fn sources(&self) -> Outcome<Sources> {
         let list = fs::read_to_string(self.file())
             .or_fail(Exit::System, format!("could not read {}", self.file().display()))?;
-        let paths: BTreeSet<&str> = list.lines().collect();
-        let hashes = hash_files(paths.into_iter().map(PathBuf::from).chain(self.named.iter().cloned()));
-        let is_older =
-            |path| fs::metadata(path).and_then(|file| file.modified()).is_ok_and(|at| at <= self.started);
-        let written = hashes.keys().filter(|path| !is_older(*path)).cloned().collect();
+        let mut imports: BTreeMap<&str, SystemTime> = BTreeMap::new();
+        for (at_us, path) in list.lines().filter_map(|line| line.split_once(' ')) {
+            let at = self.started.max(UNIX_EPOCH + Duration::from_micros(at_us.parse().unwrap_or(0)));
+            imports.entry(path).and_modify(|first| *first = at.min(*first)).or_insert(at);
+        }
+        let hashes = hash_files(imports.keys().map(PathBuf::from).chain(self.named.iter().cloned()));
+        let is_older = |path: &str| {
+            let read = imports.get(path).unwrap_or(&self.started);
+            fs::metadata(path).and_then(|file| file.modified()).is_ok_and(|at| at <= *read)
+        };
+        let written = hashes.keys().filter(|path| !is_older(path)).cloned().collect();
         Ok(Sources { hashes, written })
     }
 }
