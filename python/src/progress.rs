@@ -45,6 +45,11 @@ impl Client {
         self.local_steps.fetch_add(1, Ordering::Relaxed);
     }
 
+    /// The steps or rounds that this worker has completed, or `None` during a call. This never waits.
+    fn known_steps(&self) -> Option<u64> {
+        self.inner.try_lock()?.as_ref()?.client.known_steps()
+    }
+
     /// Reports the script's custom metrics.
     fn log(&self, py: Python<'_>, metrics: BTreeMap<String, f64>) -> PyResult<()> {
         self.call(py, |joined| joined.client.log(metrics.into_iter().collect()))

@@ -105,9 +105,36 @@ def test_a_run_that_continues_from_another_stops_the_comparison_until_its_file_i
     assert "no winner" not in compare(workspace, flags, "w.npy 0").stdout
 
 
-def test_a_script_that_only_overwrites_its_file_is_not_stopped(workspace):
-    source = WARM.replace("np.load(path) if os.path.exists(path) else ", "").replace("rng(seed)", "rng()")
+UNSEEDED = WARM.replace("np.load(path) if os.path.exists(path) else ", "").replace("rng(seed)", "rng()")
+
+
+@pytest.mark.parametrize(
+    "saving",
+    [
+        "np.save(path, run.finish()[0])",
+        "np.save('new.npy', run.finish()[0]); os.replace('new.npy', path)",
+        "np.save(path, run.finish()[0]); np.load(path)",
+        "os.path.exists(path) or np.save(path, np.ones(9)); np.load(path)",
+    ],
+    ids=["overwrites", "replaces", "reloads", "downloads"],
+)
+def test_an_unseeded_script_that_uses_a_file_only_after_its_first_step_is_not_stopped(workspace, saving):
+    source = UNSEEDED.replace("np.save(path, run.finish()[0])", saving)
     compare(workspace, f"--modes sync,async {PATTERN}", "w.npy 0", source)
+
+
+def test_a_file_that_is_too_small_for_the_model_does_not_stop_the_comparison(workspace):
+    source = UNSEEDED.replace(
+        "uniform(1, 2, 4)", "uniform(1, 2, 400)\nos.path.exists(path) and np.load(path)"
+    )
+    compare(
+        workspace, f"--modes sync,async {PATTERN}", "w.npy 0", source.replace("finish()[0]", "finish()[0][0]")
+    )
+
+
+def test_a_checkpoint_that_is_loaded_again_at_the_end_stops_the_comparison(workspace):
+    source = WARM.replace("np.save(path, run.finish()[0])", "np.save(path, run.finish()[0]); np.load(path)")
+    assert "w.npy" in compare(workspace, f"--modes sync,async {PATTERN}", "w.npy 0", source, code=3).stderr
 
 
 def test_a_finished_comparison_is_repeated_with_the_new_data(workspace):
@@ -127,7 +154,7 @@ def test_a_second_comparison_is_locked_out_and_an_edit_stops_the_first(workspace
     (workspace.path / "hold").touch()
     workspace.write("SCALE = 1", "settings.py")
     words = command(
-        workspace, f"--out out --modes sync,again=sync {PATTERN}", source="import settings" + WARM
+        workspace, f"--out out --modes sync,again=sync {PATTERN}", source="import windlass, settings" + WARM
     )
     first = workspace.start(*words)
     first.until((workspace.path / "out/runs/sync-1/output/w.npy").exists)
@@ -142,6 +169,11 @@ def test_a_module_that_the_script_generates_is_no_edit(workspace):
     source = 'open("generated.py", "a").write("" if __import__("os").path.getsize("generated.py") else "#")\n'
     source += '__import__("os").utime("generated.py")\nimport generated'
     compare(workspace, f"--modes sync,async {PATTERN}", "{run}/w.npy 0", source + WARM)
+
+
+def test_a_module_that_only_the_first_run_generates_is_no_edit(workspace):
+    source = 'import os, windlass\nos.path.exists("generated.py") or open("generated.py", "a").close()\n'
+    compare(workspace, f"--modes sync,async {PATTERN}", "{run}/w.npy 0", source + "import generated" + WARM)
 
 
 def test_the_time_limit_covers_a_script_that_never_joins(workspace):
@@ -190,16 +222,24 @@ def test_the_file_of_an_interrupted_run_is_set_aside(workspace, stop):
 
 @pytest.mark.parametrize("seed", ["0", "{seed}"])
 def test_only_real_seeds_have_an_interval(workspace, seed):
-    # A line belongs to the step at which it arrives, and these steps are faster than a pipe.
-    wait = """
-    printed = os.path.join(os.path.dirname(path), "..", "printed.jsonl")
-    while windlass.rank() == 0 and not (os.path.exists(printed) and f"epoch {epoch}" in open(printed).read()):
-        time.sleep(0.005)
-if windlass.rank() == 0:"""
-    source = WARM.replace("\nif windlass.rank() == 0:", wait)
-    done = compare(workspace, f"--modes sync --seeds 2 {PATTERN}", f"{{run}}/w.npy {seed}", source)
+    done = compare(workspace, f"--modes sync --seeds 2 {PATTERN}", f"{{run}}/w.npy {seed}")
     summary = done.stdout.partition("Summary")[2]
     assert ("±" in summary, "All seeds started" in summary) == (seed != "0", seed == "0")
+
+
+@pytest.mark.parametrize("mode", ["sync", "fedavg"])
+def test_a_line_counts_for_the_step_after_which_it_was_printed_however_late_it_arrives(workspace, mode):
+    # This wrapper passes the output on only when the script has ended.
+    python, script = workspace.write(WARM)
+    wrapper = ["sh", "-c", f'output=$({python} {script} "$0" 0); echo "$output"', "{run}/w.npy"]
+    workspace.run(*command(workspace, f"--out out --modes {mode} {PATTERN}")[:-4], *wrapper)
+    assert [point["examples"] for point in runs(workspace)[mode][0]["curve"]] == [2, 4, 6]
+
+
+def test_a_line_that_python_has_not_printed_counts_too(workspace):
+    source = WARM.replace("    np.save(", '    run.finish(); os.system("echo val loss 0.125")\n    np.save(')
+    compare(workspace, f"--modes sync {PATTERN}", "{run}/w.npy 0", source)
+    assert runs(workspace)["sync"][0]["at_end"]["loss"] == 0.125
 
 
 @pytest.mark.parametrize("flags", ["", PATTERN])

@@ -24,7 +24,7 @@ from .._state import _random
 from .._state._conventions import conventions
 from .._state._table import Wanted
 from .._windlass import Client, Refused, StudyComplete, WindlassError
-from . import _exit, _island, _names, _watchdog
+from . import _exit, _island, _names, _printed, _watchdog
 from ._federation import exit_after_study
 from ._hello import Hello
 from ._setup import Setup
@@ -84,6 +84,10 @@ class Launcher(Hello):
     def is_gone(self) -> bool:
         """Whether the launcher has closed the connection, normally because it has exited."""
         return _watchdog.is_closed(self._socket)
+
+    def known_steps(self) -> int | None:
+        """Returns the steps or rounds that this worker has completed, unless its client is busy or gone."""
+        return None if self.client is None else self.client.known_steps()
 
     def _start_watchdog(self) -> None:
         # The launcher starts each script in a new process group, which also contains a wrapping shell and
@@ -242,6 +246,8 @@ class Launcher(Hello):
         self.client, self.is_private = client, self.is_site or self.is_node and client.is_federation()
         if self.is_private:
             _random.make_unseeded_secret()
+        elif self.is_compared and self.rank == 0:
+            _printed.follow(self.directory, self.known_steps)
         _exit.install_hooks()
         if is_rank:
             self.report_obstacle("the script has a process group, so its checkpoints are its own")

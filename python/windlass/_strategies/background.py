@@ -4,6 +4,7 @@ import threading
 import time
 from collections.abc import Callable
 
+from .._runtime import _printed
 from .._windlass import Client
 
 
@@ -15,6 +16,7 @@ class BackgroundPush:
         self._result: int | BaseException | None = None
         # Whether the push has returned or failed, so that `wait` would not block.
         self.is_done = False
+        _printed.steps_before_push = client.known_steps()
         self._thread = threading.Thread(target=self._run, args=[push_pull], name="windlass-push")
         self._thread.start()
 
@@ -30,6 +32,7 @@ class BackgroundPush:
         began = time.monotonic()
         self._client.catch_up()
         self._thread.join()
+        _printed.steps_before_push = None
         self._client.waited(time.monotonic() - began)
         if isinstance(self._result, BaseException):
             raise self._result

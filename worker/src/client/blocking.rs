@@ -514,6 +514,12 @@ impl BlockingClient {
         Ok(reclaim_client(&mut self.slot, &self.driver)?.client.completed_steps().0)
     }
 
+    /// Like [`completed_steps`](Self::completed_steps), but returns `None` during a background exchange.
+    pub fn known_steps(&self) -> Option<u64> {
+        let ClientSlot::Foreground(inner) = &self.slot else { return None };
+        Some(inner.client.completed_steps().0)
+    }
+
     /// The blocking version of [`Client::leave`].
     ///
     /// # Errors

@@ -9,6 +9,7 @@ mod logged;
 mod markers;
 mod metric_choice;
 mod metric_pattern;
+mod printed;
 mod rounds;
 mod script_metrics;
 mod steps;
@@ -22,7 +23,7 @@ use std::path::{Path, PathBuf};
 use windlass_common::exit::{Exit, FailureKind};
 use windlass_common::metric::{LOSS, Metric};
 use windlass_common::plan::Plan;
-use windlass_common::records::{COMPLETED, Evaluation, EventLine, Metrics, Summary};
+use windlass_common::records::{COMPLETED, Evaluation, EventLine, InitialModel, Metrics, Summary};
 use windlass_process::{Failure, OrExit, Outcome};
 use windlass_report::{EvaluationSet, LearningRateSearch, Outcome as RunStatus};
 use windlass_study::{DEFAULT_RUN, ROSTER_FILE};
@@ -31,15 +32,16 @@ use crate::ModeName;
 use crate::evaluation::warnings::unreported_metric;
 use crate::run_dir::ranking::Ranking;
 use crate::run_dir::tail::Tail;
-use crate::run_dir::transcript::{self, PrintedLine};
 use crate::run_dir::{
-    EVALUATIONS_FILE, EVENTS_FILE, LOGS, PLAN_FILE, is_script_plan, read_plan, summary, write_whole,
+    EVALUATIONS_FILE, EVENTS_FILE, LOGS, PLAN_FILE, is_script_plan, read_plan, summary, transcript,
+    write_whole,
 };
 pub use history::History;
+use logged::Source;
 pub use logged::VALIDATION_PREFIX;
-use logged::{Logged, Source};
 pub use metric_choice::{CHOICE_FILE, MetricChoice};
 pub use metric_pattern::MetricPattern;
+use printed::Printed;
 pub use rounds::Rounds;
 pub use validations::{Validations, final_round};
 
@@ -69,7 +71,7 @@ pub struct RunRecord {
     /// The launcher's evaluations.
     recorded: Tail<Vec<Evaluation>>,
     /// The run's pattern, if it has one, and what that has found in the script's output.
-    printed: Option<(MetricPattern, Tail<Vec<Logged>>)>,
+    printed: Option<(MetricPattern, Tail<Printed>)>,
 }
 
 impl RunRecord {
@@ -133,11 +135,7 @@ impl RunRecord {
         });
         if let Some((pattern, found)) = &mut self.printed {
             let unnamed = plan.metric.clone().unwrap_or_default().name;
-            found.follow(|found, line| {
-                let Some(PrintedLine { at_us, text }) = PrintedLine::parse(line) else { return };
-                let metrics = Vec::from_iter(pattern.find(&text, &unnamed));
-                found.extend((!metrics.is_empty()).then_some(Logged { at_us, step: None, metrics }));
-            });
+            found.follow(|found, line| found.add(line, pattern, &unnamed));
         }
     }
 
@@ -210,9 +208,9 @@ impl RunRecord {
         self.metrics().filter_map(|metrics| metrics.accuracy).fold(f64::NAN, f64::max)
     }
 
-    /// A digest of the weights that a script has started from.
-    pub fn initial_weights(&self) -> Option<&str> {
-        self.history().script.initial_model.as_ref().map(|model| model.weights.as_str())
+    /// The parameters that a script has started from.
+    pub fn initial_model(&self) -> Option<&InitialModel> {
+        self.history().script.initial_model.as_ref()
     }
 
     /// The files of an earlier run that this one may have started from, as text.

@@ -30,7 +30,7 @@ impl RunRecord {
         // What simulated clients and sites log is about their own models.
         let has_one_model = self.plan.training.share.is_some() && self.plan.study.is_none();
         let mut calls = match &self.printed {
-            Some((_, lines)) => Vec::from_iter(lines.state.iter().filter(|line| counts(line)).cloned()),
+            Some((_, lines)) => Vec::from_iter(lines.state.lines().filter(|line| counts(line)).cloned()),
             None if has_one_model && self.evaluations.is_empty() => history.calls.pooled(counts),
             None => return,
         };
@@ -56,8 +56,9 @@ impl RunRecord {
             let Trained { steps, pushes, examples } =
                 if is_initial { Trained::default() } else { self.trained_at(call, is_validated) };
             // Of the lines about one model, such as the running means of a progress bar, only the last is its result.
+            let is_line = call.step.is_none() || self.printed.is_some() && !is_validated;
             let replaces = |last: &mut Evaluation| {
-                is_initial || last.examples > examples || call.step.is_none() && last.examples == examples
+                is_initial || last.examples > examples || is_line && last.examples == examples
             };
             while self.evaluations.pop_if(replaces).is_some() {}
             let evaluation = Evaluation::new(&self.plan, examples, steps, metrics);
@@ -76,7 +77,9 @@ impl RunRecord {
     }
 
     fn trained_at(&self, call: &Logged, is_validated: bool) -> Trained {
-        match (&self.summary, self.history().script.finished_us) {
+        // The coordinator learns of the end a little later than the script.
+        let printed_us = self.printed.as_ref().and_then(|(_, lines)| lines.state.finished_us);
+        match (&self.summary, printed_us.or(self.history().script.finished_us)) {
             (Some(summary), Some(finished_us)) if call.at_us >= finished_us.max(summary.last_step_us) => {
                 Trained { steps: summary.steps, pushes: summary.pushes, examples: summary.examples }
             }

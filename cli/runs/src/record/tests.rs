@@ -9,6 +9,7 @@ use windlass_common::records::{CurvePoint, Event, Milestone, PushRecord, RoundRe
 use windlass_common::rng::{Rng, RngPurpose};
 
 use super::*;
+use crate::run_dir::transcript::PrintedLine;
 use crate::testing::{built_in_plan, script_plan};
 
 const SECOND: u64 = 1_000_000;
@@ -51,7 +52,7 @@ impl Logs {
 
     fn print(&mut self, text: &str) -> &mut Self {
         self.now_us += 1;
-        let line = PrintedLine { at_us: self.now_us, text: text.into() };
+        let line = PrintedLine { at_us: self.now_us, text: text.into(), script: None };
         self.printed += &(serde_json::to_string(&line).unwrap() + "\n");
         self
     }

@@ -42,7 +42,7 @@ impl RunRecord {
             time_includes_loading: self.is_of_earlier_version()
                 || self.predates_milestones() && self.plan.is_process_group() && self.plan.is_averaging(),
             version: summary.version.clone(),
-            initial_weights: self.initial_weights().map(str::to_owned),
+            initial_weights: self.initial_model().map(|model| model.weights.clone()),
             examples_unevaluated: self
                 .final_evaluation()
                 .map_or(0, |last| summary.examples.saturating_sub(last.examples)),

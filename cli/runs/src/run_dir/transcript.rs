@@ -23,9 +23,21 @@ static ESCAPES: LazyLock<Regex> =
 /// A line of output.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct PrintedLine {
-    /// When the launcher received it, in microseconds since 1970.
+    /// When the script printed it or the launcher received it, in microseconds since 1970.
     pub at_us: u64,
     pub text: String,
+    /// What Python prints after it has joined appears twice: first from the script, with this field, then from the pipe.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub script: Option<ScriptPosition>,
+}
+
+/// How far the script was when it printed a line.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ScriptPosition {
+    /// The steps or rounds that it had completed, if it could tell.
+    pub step: Option<u64>,
+    /// Whether it had received the final parameters.
+    pub is_final: bool,
 }
 
 impl PrintedLine {
@@ -39,9 +51,11 @@ impl PrintedLine {
     }
 }
 
-/// Calls `visit` with each line of a run.
+/// Calls `visit` with each line that the launcher has received.
 pub fn read(run: &Path, mut visit: impl FnMut(PrintedLine)) {
-    Tail::read(run.join(FILE), |(), line| PrintedLine::parse(line).into_iter().for_each(&mut visit));
+    Tail::read(run.join(FILE), |(), line| {
+        PrintedLine::parse(line).filter(|line| line.script.is_none()).into_iter().for_each(&mut visit);
+    });
 }
 
 /// The transcript of a run in progress.
@@ -92,7 +106,7 @@ impl TranscriptWriter {
         self.unfinished.clear();
         if !text.is_empty() {
             let at_us = (self.origin.1 + self.origin.0.elapsed()).as_micros() as u64;
-            let line = serde_json::to_string(&PrintedLine { at_us, text });
+            let line = serde_json::to_string(&PrintedLine { at_us, text, script: None });
             if let Err(error) =
                 self.file.write_all((line.expect("it has a number and a string") + "\n").as_bytes())
             {

@@ -1,6 +1,7 @@
 //! Notices a run that may have started from the files of an earlier one.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::fs::{self, File, FileTimes, Metadata};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -20,6 +21,9 @@ use super::setup::Setup;
 /// The most entries that are examined in each directory tree, which may hold a dataset, and the most files that are named.
 const ENTRIES_MAX: usize = 200_000;
 const NAMED_MAX: usize = 3;
+/// This many of the largest files are watched. A script needs longer than the interval to join and take a step.
+const WATCHED_MAX: usize = 100;
+const WATCH_INTERVAL: Duration = Duration::from_millis(20);
 /// In the output directory, the files because of which the last comparison has stopped.
 const USED_FILE: &str = ".inherited.json";
 
@@ -27,17 +31,43 @@ const USED_FILE: &str = ".inherited.json";
 pub(super) struct Leftovers {
     at: SystemTime,
     files: Vec<PathBuf>,
+    /// When the run first read a file that it had not changed, and the size of that file.
+    reads: BTreeMap<PathBuf, (SystemTime, u64)>,
 }
 
 impl Leftovers {
-    /// The files that have been read, replaced or removed since. A file system may not record reads.
-    fn used(mut self) -> Vec<PathBuf> {
-        // The times of files come from a coarser clock.
-        let since = self.at - Duration::from_millis(20);
-        self.files
-            .retain(|file| !fs::metadata(file).and_then(|file| file.accessed()).is_ok_and(|at| at < since));
-        self.files
+    /// Notes reads during the run, which may overwrite a file later. A file system may not record reads.
+    pub(super) async fn watch(&mut self) -> Infallible {
+        loop {
+            self.note_reads();
+            tokio::time::sleep(WATCH_INTERVAL).await;
+        }
     }
+
+    fn note_reads(&mut self) {
+        for path in self.files.iter().take(WATCHED_MAX) {
+            if let Ok(file) = fs::metadata(path)
+                && let (Ok(modified), Ok(read)) = (file.modified(), file.accessed())
+                && (modified..=read).contains(&self.at)
+            {
+                self.reads.entry(path.clone()).or_insert((read, file.len()));
+            }
+        }
+    }
+
+    /// The files that the run has read before its first step, if they are large enough to hold its weights.
+    fn sources_of(mut self, record: &RunRecord) -> Vec<PathBuf> {
+        self.note_reads();
+        let first_step = record.initial_model().and(started(record));
+        self.reads.retain(|_, &mut (read, _)| first_step.is_none_or(|step| read < step));
+        let bytes: u64 = self.reads.values().map(|&(_, bytes)| bytes).sum();
+        let is_large = record.initial_model().is_none_or(|model| bytes >= model.parameters);
+        self.files.into_iter().filter(|file| is_large && self.reads.contains_key(file)).collect()
+    }
+}
+
+fn started(record: &RunRecord) -> Option<SystemTime> {
+    record.started_us().map(|at_us| UNIX_EPOCH + Duration::from_micros(at_us))
 }
 
 /// The initial weights of a comparison's runs.
@@ -73,22 +103,21 @@ impl Independence {
             let _ = File::open(file)
                 .and_then(|file| file.set_times(FileTimes::new().set_accessed(file.metadata()?.modified()?)));
         }
-        Leftovers { files, at: SystemTime::now() }
+        Leftovers { files, at: SystemTime::now(), reads: BTreeMap::new() }
     }
 
     /// Checks a run whose initial weights differ from the first of its seed. `leftovers` is `None` if it was reused.
     ///
     /// # Errors
-    /// If the run has used a file of an earlier one. If there were only files that it may have used, it is marked.
+    /// If the run has read a file of an earlier one before its first step. If there were only files that it may have used, it is marked.
     pub(super) fn check(
         &mut self,
         setup: &Setup,
         record: &RunRecord,
         leftovers: Option<Leftovers>,
     ) -> Outcome<()> {
-        let weights = record.initial_weights();
-        if let (Some(weights), Some(started_us)) = (weights, record.started_us()) {
-            let started = UNIX_EPOCH + Duration::from_micros(started_us);
+        let weights = record.initial_model().map(|model| &model.weights);
+        if let Some((weights, started)) = weights.zip(started(record)) {
             self.first.entry(record.plan.seed).or_insert_with(|| (weights.to_owned(), started));
         }
         // A script that finds a complete checkpoint takes no step at all.
@@ -99,7 +128,7 @@ impl Independence {
             && let Some(files) = names(&leftovers.files)
         {
             record.save_inherited_files(&files)?;
-            let files = leftovers.used();
+            let files = leftovers.sources_of(record);
             if let Some(used) = names(&files) {
                 set_state(&record.directory, State::Discarded)?;
                 write_whole(&setup.out, USED_FILE, &serde_json::to_string(&files).or_exit(Exit::System)?)?;
@@ -136,7 +165,7 @@ pub(super) fn check_start(setup: &Setup) -> Outcome<()> {
 fn inheritance_failure(message: String) -> Failure {
     Failure::new(Exit::Input, message)
         .with_hint("remove those files, and then give each run its own directory with `{run}`, or name them with `--collect`")
-        .with_hint("if the script does not load weights from them, seed its model with `windlass.seed()`")
+        .with_hint("if the script does not load weights from them, remove them and seed its model with `windlass.seed()`")
 }
 
 /// The files that have changed in the working directory, or in a path among the script's arguments, largest first.

@@ -53,8 +53,12 @@ impl<'a> Runner<'a> {
     /// On an interruption, if the flags keep the first run from starting, if the script reports no metric, or if
     /// the run cannot be compared with the others.
     pub(super) async fn run(&mut self, experiment: &Experiment, kind: Kind, label: &str) -> Outcome<Run> {
-        let (began, leftovers) = (Instant::now(), self.independence.leftovers(self.setup));
-        let mut ended = match experiment.run(self.interrupts).await {
+        let (began, mut leftovers) = (Instant::now(), self.independence.leftovers(self.setup));
+        let result = tokio::select! {
+            result = experiment.run(self.interrupts) => result,
+            never = leftovers.watch() => match never {},
+        };
+        let mut ended = match result {
             Ok(ended) => ended,
             // If the very first run cannot start, the cause is usually common to all: a flag, or the data. A
             // script, though, may support only some of the modes.
@@ -104,7 +108,7 @@ impl<'a> Runner<'a> {
         if ended.status != RunStatus::Completed {
             record.status = ended.status.clone();
         }
-        if record.initial_weights().is_none()
+        if record.initial_model().is_none()
             && let RunStatus::Failed { reason } = &mut record.status
         {
             self.independence.explain(self.setup, reason);
