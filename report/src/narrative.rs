@@ -252,11 +252,8 @@ fn describe_lost_work(row: &Series) -> Option<String> {
 }
 
 fn describe_idle_time(all: &[Series]) -> Option<String> {
-    let idle = |row: &Series| {
-        let shares: Vec<f64> = row.completed_runs().iter().flat_map(|run| run.idle_share.clone()).collect();
-        mean(&shares).map(|mean| mean.value)
-    };
-    let mut order: Vec<(&Series, f64)> = all.iter().filter_map(|row| Some((row, idle(row)?))).collect();
+    let idle = |row: &Series| mean(row.completed_runs().iter().flat_map(|run| &run.idle_share).copied());
+    let mut order = Vec::from_iter(all.iter().filter_map(|row| Some((row, idle(row)?.value))));
     order.sort_by(|a, b| b.1.total_cmp(&a.1));
     let (most, least) = (order.first()?, order.last()?);
     if most.0.index == least.0.index {

@@ -38,8 +38,8 @@ pub(crate) fn describe_overlap(comparison: &Comparison, all: &[Series]) -> Vec<S
 
 /// Overlap hides the shorter of waiting and computing, so both must be long enough to decide a ranking.
 fn could_gain(row: &Series) -> bool {
-    let idle = Vec::from_iter(row.runs().iter().flat_map(|run| &run.idle_share).copied());
-    mean(&idle).is_some_and(|idle| (COST_MARGIN..1.0 - COST_MARGIN).contains(&idle.value))
+    let idle = mean(row.runs().iter().flat_map(|run| &run.idle_share).copied());
+    idle.is_some_and(|idle| (COST_MARGIN..1.0 - COST_MARGIN).contains(&idle.value))
 }
 
 /// A row's mode, as `--modes` spells it.

@@ -184,23 +184,23 @@ impl<'a> Series<'a> {
 
     /// A mean over the runs that reached the target, if all of them recorded the cost.
     pub(crate) fn mean_at_target(&self, field: fn(&Cost) -> f64) -> Option<Mean> {
-        let costs: Vec<f64> = self.costs_at_target().into_iter().map(field).collect();
-        self.mean(&costs).filter(|mean| mean.runs == costs.len())
+        let costs = self.costs_at_target();
+        self.mean(costs.iter().copied().map(field)).filter(|mean| mean.runs == costs.len())
     }
 
     /// Returns the mean of a final cost or metric over the completed runs.
     pub(crate) fn mean_at_end(&self, field: impl Fn(&Cost) -> f64) -> Option<Mean> {
         let ends = self.completed_runs().into_iter().filter_map(|run| run.at_end.as_ref());
-        self.mean(&ends.map(field).collect::<Vec<_>>())
+        self.mean(ends.map(field))
     }
 
     /// A mean over the runs that completed.
     pub(crate) fn mean_over_completed(&self, field: impl Fn(&RunResult) -> f64) -> Option<Mean> {
-        self.mean(&self.completed_runs().into_iter().map(field).collect::<Vec<_>>())
+        self.mean(self.completed_runs().into_iter().map(field))
     }
 
     /// Copies of one run have no confidence interval.
-    fn mean(&self, values: &[f64]) -> Option<Mean> {
+    fn mean(&self, values: impl Iterator<Item = f64>) -> Option<Mean> {
         mean(values)
             .map(|mean| Mean { half_width: mean.half_width.filter(|_| !self.repeats_one_run()), ..mean })
     }
@@ -266,7 +266,7 @@ impl<'a> Series<'a> {
             accuracies.extend(part.accuracy);
         }
         let finish = |(mut totals, accuracies): (ClientTotals, Vec<f64>)| {
-            totals.accuracy = mean(&accuracies).map(|mean| mean.value);
+            totals.accuracy = mean(accuracies).map(|mean| mean.value);
             totals
         };
         clients.into_values().map(finish).collect()
@@ -297,8 +297,7 @@ impl<'a> Series<'a> {
 
 /// Returns the mean accuracy over the clients for which it was measured.
 pub(crate) fn mean_client_accuracy(clients: &[ClientTotals]) -> Option<Mean> {
-    mean(&clients.iter().filter_map(|totals| totals.accuracy).collect::<Vec<_>>())
-        .map(|mean| Mean { half_width: None, ..mean })
+    mean(clients.iter().filter_map(|totals| totals.accuracy)).map(|mean| Mean { half_width: None, ..mean })
 }
 
 /// Returns a caption sentence that lists the rows without data in a figure, so that no row is omitted

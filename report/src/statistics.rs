@@ -27,27 +27,22 @@ pub(crate) struct Mean {
 
 /// Returns the mean of the finite values with its confidence interval, or `None` if there are no finite
 /// values.
-pub(crate) fn mean(values: &[f64]) -> Option<Mean> {
-    let finite: Vec<f64> = values.iter().copied().filter(|value| value.is_finite()).collect();
-    let runs = finite.len();
-    if runs == 0 {
-        return None;
-    }
-    let value = finite.iter().sum::<f64>() / runs as f64;
-    Some(Mean { value, half_width: confidence_interval(&finite).map(|(_, half_width)| half_width), runs })
+pub(crate) fn mean(values: impl IntoIterator<Item = f64>) -> Option<Mean> {
+    let finite: Vec<f64> = values.into_iter().filter(|value| value.is_finite()).collect();
+    let (runs, count) = (finite.len(), finite.len() as f64);
+    let value = finite.iter().sum::<f64>() / count;
+    let half_width = (runs > 1).then(|| {
+        let variance = finite.iter().map(|each| (each - value).powi(2)).sum::<f64>() / (count - 1.0);
+        t_quantile(runs - 1) * (variance / count).sqrt()
+    });
+    (runs > 0).then_some(Mean { value, half_width, runs })
 }
 
 /// Returns the mean and the half-width of its 95% Student's t interval. Returns `None` for fewer than two
 /// finite values, whose variance cannot be estimated.
 pub fn confidence_interval(values: &[f64]) -> Option<(f64, f64)> {
-    let finite: Vec<f64> = values.iter().copied().filter(|value| value.is_finite()).collect();
-    let count = finite.len() as f64;
-    if finite.len() < 2 {
-        return None;
-    }
-    let mean = finite.iter().sum::<f64>() / count;
-    let variance = finite.iter().map(|value| (value - mean).powi(2)).sum::<f64>() / (count - 1.0);
-    Some((mean, t_quantile(finite.len() - 1) * (variance / count).sqrt()))
+    let mean = mean(values.iter().copied())?;
+    Some((mean.value, mean.half_width?))
 }
 
 /// Returns the two-sided 95% quantile of Student's t distribution, for at least one degree of freedom.
@@ -176,9 +171,9 @@ mod tests {
         );
         let (center, half_width) = confidence_interval(&[1.0, 2.0, 3.0]).unwrap();
         assert!((center - 2.0).abs() < 1e-12 && (half_width - 4.303 / 3.0_f64.sqrt()).abs() < 1e-12);
-        assert_eq!(mean(&[5.0]), Some(Mean { value: 5.0, half_width: None, runs: 1 }));
-        assert_eq!(mean(&[5.0, f64::INFINITY]).unwrap().runs, 1);
-        assert_eq!(mean(&[f64::NAN]), None);
+        assert_eq!(mean([5.0]), Some(Mean { value: 5.0, half_width: None, runs: 1 }));
+        assert_eq!(mean([5.0, f64::INFINITY]).unwrap().runs, 1);
+        assert_eq!(mean([f64::NAN]), None);
     }
 
     fn curve(accuracies: &[f64]) -> Vec<LearningCurvePoint> {

@@ -212,7 +212,7 @@ fn final_results_table(comparison: &Comparison, all: &[Series]) -> Table {
     ]);
     // The best of many evaluations on the test set is not a test result.
     let shows_best = !matches!(comparison.evaluated_on, EvaluationSet::Test | EvaluationSet::Mixed);
-    let idle = |run: &RunResult| mean(&run.idle_share).map_or(f64::NAN, |mean| mean.value);
+    let idle = |run: &RunResult| mean(run.idle_share.iter().copied()).map_or(f64::NAN, |mean| mean.value);
     let cells = |one: &Series| {
         let at_end = |unit, field: &dyn Fn(&Cost) -> f64| match one.mean_at_end(field) {
             None if !one.completed_runs().is_empty() => MISSING.to_owned(),

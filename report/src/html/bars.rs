@@ -29,7 +29,7 @@ struct Bar {
 impl Bar {
     /// Creates a bar for the mean of the finite values, if there are any.
     fn from_values(values: &[f64]) -> Option<Self> {
-        let value = mean(values)?.value;
+        let value = mean(values.iter().copied())?.value;
         let ends = extent(values.iter().copied().filter(|value| value.is_finite()));
         Some(Self { value, min_max: (values.len() > 1).then_some(ends), ..Self::default() })
     }
@@ -84,10 +84,8 @@ pub(crate) fn staleness_figure(all: &[Series]) -> Option<Figure> {
 }
 
 fn staleness_bar(row: &Series) -> Option<Bar> {
-    let runs = row.completed_runs();
-    let means: Vec<f64> = runs.iter().map(|run| run.staleness_mean).collect();
-    let high: Vec<f64> = runs.iter().map(|run| run.staleness_p95).collect();
-    let background_value = mean(&high).map(|mean| mean.value);
+    let means: Vec<f64> = row.completed_runs().iter().map(|run| run.staleness_mean).collect();
+    let background_value = row.mean_over_completed(|run| run.staleness_p95).map(|mean| mean.value);
     let bar = Bar::from_values(&means)?;
     let value_label = format!(
         "{}, {}",

@@ -139,7 +139,7 @@ struct SweepPoint {
 
 fn sweep_point(line: &SweepLine, row: &Series, quantity: &PlottedMetric) -> Option<SweepPoint> {
     let values = (quantity.values)(line, row);
-    let mean = mean(&values).filter(|mean| mean.runs == values.len())?.value;
+    let mean = mean(values.iter().copied()).filter(|mean| mean.runs == values.len())?.value;
     let (low, high) = extent(values);
     Some(SweepPoint { mean, low, high, is_upper_bound: quantity.is_cost_to_target && row.has_upper_bound() })
 }
