@@ -4,7 +4,7 @@
 use multiversion::multiversion;
 use serde::{Deserialize, Serialize};
 
-use super::{Hyperparameter, UpdatePass, assert_lengths};
+use super::{Hyperparameter, UpdatePass, assert_lengths, fedyogi};
 
 /// FedAdam (Reddi et al. 2021, "Adaptive Federated Optimization", algorithm 2).
 ///
@@ -22,7 +22,8 @@ use super::{Hyperparameter, UpdatePass, assert_lengths};
 pub struct FedAdam {
     /// The decay rate of the first moment, per round.
     pub beta1: f64,
-    /// The decay rate of the second moment, per round.
+    /// The decay rate of the second moment, per round. In [`FedYogi`](super::FedYogi), that moment instead
+    /// changes by 1 - beta2 times the squared gradient.
     pub beta2: f64,
     /// The degree of adaptivity. It is added to the denominator to avoid division by zero, and its square is
     /// the default initial second moment.
@@ -54,6 +55,13 @@ impl FedAdam {
         let factors = FedFactors::new(pass.learning_rate, self.beta1, self.beta2, self.tau);
         pass.run(|current, next, gradient, [first, second]| {
             fedadam(current, next, gradient, first, second, factors);
+        });
+    }
+
+    pub(super) fn apply_yogi(&self, pass: UpdatePass<'_>) {
+        let factors = FedFactors::new(pass.learning_rate, self.beta1, self.beta2, self.tau);
+        pass.run(|current, next, gradient, [first, second]| {
+            fedyogi(current, next, gradient, first, second, factors);
         });
     }
 }

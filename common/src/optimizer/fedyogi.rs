@@ -1,10 +1,8 @@
 //! Implements FedYogi, a variant of FedAdam that limits how fast the second moment can fall.
 
 use multiversion::multiversion;
-use serde::{Deserialize, Serialize};
 
 use super::fedadam::{self, FedAdam, FedFactors};
-use super::{Hyperparameter, UpdatePass};
 
 /// FedYogi (Reddi et al. 2021, "Adaptive Federated Optimization", algorithm 2, based on Zaheer et al. 2018,
 /// "Adaptive Methods for Nonconvex Optimization").
@@ -18,48 +16,9 @@ use super::{Hyperparameter, UpdatePass};
 /// The second moment changes in proportion to g^2 instead of v - g^2, so one round with a small gradient does
 /// not inflate the next step. As in [`FedAdam`], g is the negated mean of the clients' model deltas, and
 /// there is no bias correction.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct FedYogi {
-    /// The decay rate of the first moment, per round.
-    pub beta1: f64,
-    /// The coefficient of the second moment, which changes by 1 - beta2 times the squared gradient in each
-    /// round.
-    pub beta2: f64,
-    /// The degree of adaptivity. It is added to the denominator to avoid division by zero, and its square is
-    /// the default initial second moment.
-    pub tau: f64,
-    /// The initial second moment, which defaults to tau^2. Flower starts at 0.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub v0: Option<f64>,
-}
-
-impl Default for FedYogi {
-    fn default() -> Self {
-        let FedAdam { beta1, beta2, tau, v0 } = FedAdam::default();
-        Self { beta1, beta2, tau, v0 }
-    }
-}
-
-impl FedYogi {
-    pub(super) fn hyperparameters(&mut self) -> Vec<Hyperparameter<'_>> {
-        [
-            Hyperparameter::decay_factor("beta1", &mut self.beta1),
-            Hyperparameter::decay_factor("beta2", &mut self.beta2),
-            Hyperparameter::tau(&mut self.tau),
-        ]
-        .into_iter()
-        .chain(self.v0.as_mut().map(Hyperparameter::v0))
-        .collect()
-    }
-
-    pub(super) fn apply(&self, pass: UpdatePass<'_>) {
-        let factors = FedFactors::new(pass.learning_rate, self.beta1, self.beta2, self.tau);
-        pass.run(|current, next, gradient, [first, second]| {
-            fedyogi(current, next, gradient, first, second, factors);
-        });
-    }
-}
+///
+/// Its settings and their defaults are those of [`FedAdam`].
+pub type FedYogi = FedAdam;
 
 /// Applies one [`FedYogi`] step. `first` and `second` hold the moments.
 ///

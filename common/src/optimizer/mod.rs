@@ -262,8 +262,7 @@ impl Optimizer {
             Self::Adam(adam) => adam.hyperparameters(),
             Self::Adamw(adamw) => adamw.hyperparameters(),
             Self::FedAdagrad(fedadagrad) => fedadagrad.hyperparameters(),
-            Self::FedAdam(fedadam) => fedadam.hyperparameters(),
-            Self::FedYogi(fedyogi) => fedyogi.hyperparameters(),
+            Self::FedAdam(fedadam) | Self::FedYogi(fedadam) => fedadam.hyperparameters(),
             Self::Delayed(delayed) => delayed.hyperparameters(),
             Self::Ftrl(ftrl) => ftrl.hyperparameters(),
         }

@@ -218,7 +218,7 @@ impl<'a> UpdatePass<'a> {
             Optimizer::Adamw(adamw) => adamw.apply(self),
             Optimizer::FedAdagrad(fedadagrad) => fedadagrad.apply(self),
             Optimizer::FedAdam(fedadam) => fedadam.apply(self),
-            Optimizer::FedYogi(fedyogi) => fedyogi.apply(self),
+            Optimizer::FedYogi(fedyogi) => fedyogi.apply_yogi(self),
             Optimizer::Delayed(delayed) => delayed.apply(self),
             Optimizer::Ftrl(ftrl) => ftrl.apply(self),
         }
