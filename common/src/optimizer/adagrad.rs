@@ -55,28 +55,16 @@ pub fn adagrad(
     epsilon: f32,
     decay: f32,
 ) {
-    if decay == 0.0 {
-        update_elements(current, next, gradient, sum, learning_rate, epsilon, |_, g| g);
-    } else {
-        update_elements(current, next, gradient, sum, learning_rate, epsilon, |w, g| g + decay * w);
-    }
-}
-
-#[inline(always)]
-fn update_elements(
-    current: &[f32],
-    next: &mut [f32],
-    gradient: &[f32],
-    sum: &mut [f32],
-    learning_rate: f32,
-    epsilon: f32,
-    decayed_gradient: impl Fn(f32, f32) -> f32,
-) {
     assert_lengths(current.len(), [next.len(), gradient.len(), sum.len()]);
-    for (((next, &w), &g), s) in next.iter_mut().zip(current).zip(gradient).zip(sum) {
-        let g = decayed_gradient(w, g);
+    let values = next.iter_mut().zip(current).zip(gradient).zip(sum);
+    let update = |next: &mut f32, w: f32, g: f32, s: &mut f32| {
         *s += g * g;
         *next = w - learning_rate * g / (s.sqrt() + epsilon);
+    };
+    if decay == 0.0 {
+        values.for_each(|(((next, &w), &g), s)| update(next, w, g, s));
+    } else {
+        values.for_each(|(((next, &w), &g), s)| update(next, w, g + decay * w, s));
     }
 }
 

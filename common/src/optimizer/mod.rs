@@ -61,7 +61,7 @@ pub use fedyogi::{FedYogi, fedyogi};
 pub use ftrl::Ftrl;
 pub use momentum::{Momentum, momentum, nesterov};
 pub use pass::{GradientBlockSize, GradientFn, UnchangedMask, UpdateGradient, UpdatePass};
-pub use rmsprop::{Rmsprop, RmspropFactors, rmsprop};
+pub use rmsprop::{Rmsprop, rmsprop};
 pub use sgd::{Sgd, sgd};
 pub use text::OptimizerError;
 

@@ -41,33 +41,10 @@ impl Rmsprop {
     }
 
     pub(super) fn apply(&self, pass: UpdatePass<'_>) {
-        let (factors, decay) = (RmspropFactors::new(self, pass.learning_rate), self.weight_decay as f32);
-        pass.run(|current, next, gradient, [mean]| rmsprop(current, next, gradient, mean, factors, decay));
-    }
-}
-
-/// The precomputed coefficients of one RMSProp step, which are the same for all parameters.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub struct RmspropFactors {
-    /// The learning rate.
-    pub learning_rate: f32,
-    /// The decay rate of the moving average of squared gradients.
-    pub rho: f32,
-    /// 1 - rho, computed in f64.
-    pub one_minus_rho: f32,
-    /// The term added to the denominator to avoid division by zero.
-    pub epsilon: f32,
-}
-
-impl RmspropFactors {
-    /// Computes the coefficients from the hyperparameters and the learning rate.
-    pub fn new(optimizer: &Rmsprop, learning_rate: f32) -> Self {
-        Self {
-            learning_rate,
-            rho: optimizer.rho as f32,
-            one_minus_rho: (1.0 - optimizer.rho) as f32,
-            epsilon: optimizer.epsilon as f32,
-        }
+        let learning_rate = pass.learning_rate;
+        pass.run(|current, next, gradient, [mean]| {
+            rmsprop(current, next, gradient, mean, self, learning_rate)
+        });
     }
 }
 
@@ -81,31 +58,21 @@ pub fn rmsprop(
     next: &mut [f32],
     gradient: &[f32],
     mean: &mut [f32],
-    factors: RmspropFactors,
-    decay: f32,
-) {
-    if decay == 0.0 {
-        update_elements(current, next, gradient, mean, factors, |_, g| g);
-    } else {
-        update_elements(current, next, gradient, mean, factors, |w, g| g + decay * w);
-    }
-}
-
-#[inline(always)]
-fn update_elements(
-    current: &[f32],
-    next: &mut [f32],
-    gradient: &[f32],
-    mean: &mut [f32],
-    factors: RmspropFactors,
-    decayed_gradient: impl Fn(f32, f32) -> f32,
+    settings: &Rmsprop,
+    learning_rate: f32,
 ) {
     assert_lengths(current.len(), [next.len(), gradient.len(), mean.len()]);
-    let RmspropFactors { learning_rate, rho, one_minus_rho, epsilon } = factors;
-    for (((next, &w), &g), s) in next.iter_mut().zip(current).zip(gradient).zip(mean) {
-        let g = decayed_gradient(w, g);
+    let (rho, one_minus_rho) = (settings.rho as f32, (1.0 - settings.rho) as f32);
+    let (epsilon, decay) = (settings.epsilon as f32, settings.weight_decay as f32);
+    let values = next.iter_mut().zip(current).zip(gradient).zip(mean);
+    let update = |next: &mut f32, w: f32, g: f32, s: &mut f32| {
         *s = rho * *s + one_minus_rho * (g * g);
         *next = w - learning_rate * g / (s.sqrt() + epsilon);
+    };
+    if decay == 0.0 {
+        values.for_each(|(((next, &w), &g), s)| update(next, w, g, s));
+    } else {
+        values.for_each(|(((next, &w), &g), s)| update(next, w, g + decay * w, s));
     }
 }
 
@@ -115,11 +82,11 @@ mod tests {
 
     #[test]
     fn two_steps_match_hand_computed_values() {
-        let factors = RmspropFactors { learning_rate: 0.5, rho: 0.75, one_minus_rho: 0.25, epsilon: 1.0 };
+        let settings = Rmsprop { rho: 0.75, epsilon: 1.0, weight_decay: 0.0 };
         let (mut one, mut two, mut mean) = ([0.0], [0.0], [0.0]);
-        rmsprop(&[1.0], &mut one, &[6.0], &mut mean, factors, 0.0);
+        rmsprop(&[1.0], &mut one, &[6.0], &mut mean, &settings, 0.5);
         assert_eq!((one, mean), ([0.25], [9.0])); // s = 36 / 4; 1 - 0.5 * 6 / (3 + 1)
-        rmsprop(&one, &mut two, &[3.0], &mut mean, factors, 0.0);
+        rmsprop(&one, &mut two, &[3.0], &mut mean, &settings, 0.5);
         assert_eq!(mean, [9.0]); // 0.75 * 9 + 0.25 * 9
         assert_eq!(two, [-0.125]); // 0.25 - 0.5 * 3 / (3 + 1)
     }
