@@ -3,9 +3,8 @@
 use std::fmt;
 use std::str::FromStr;
 
-use serde::{Deserialize, Serialize};
-
 use crate::records::Metrics;
+use crate::text::written_as_text;
 
 /// The name of the area under the ROC curve in [`Metrics::metrics`].
 pub const AUC: &str = "auc";
@@ -42,8 +41,7 @@ impl Direction {
 
 /// A metric's name and direction. It is written as `auc`, or as `bleu:max` if the name does not imply the
 /// direction.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Metric {
     /// The name under which evaluations report the metric.
     pub name: String,
@@ -130,19 +128,7 @@ impl fmt::Display for Metric {
     }
 }
 
-impl TryFrom<String> for Metric {
-    type Error = String;
-
-    fn try_from(text: String) -> Result<Self, String> {
-        text.parse()
-    }
-}
-
-impl From<Metric> for String {
-    fn from(metric: Metric) -> Self {
-        metric.to_string()
-    }
-}
+written_as_text!(Metric);
 
 /// The area under the ROC curve of scores and whether each is of a positive example. Ties count half.
 /// Returns `None` if a score is NaN, or only one class occurs.

@@ -1,5 +1,10 @@
 //! Provides serde helpers for the settings of a plan.
 
+/// Whether a setting has its default value, so that a plan can omit it.
+pub(crate) fn is_default<T: Default + PartialEq>(setting: &T) -> bool {
+    *setting == T::default()
+}
+
 /// Deserializes a unit variant and rejects unknown fields. By default, serde accepts any field alongside the
 /// tag of such a variant.
 pub(crate) fn no_fields<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<(), D::Error> {

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::federated::{check_float, check_integer};
 use super::{BATCH_MAX, ClientWeighting, Mode, Plan, PlanError};
+use crate::text::written_as_text;
 
 /// The settings that protect a model from faulty clients.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -24,8 +25,7 @@ pub struct Aggregation {
 
 /// A rule that combines the updates of a round. The robust ones are unweighted and coordinate-wise (Yin et al. 2018,
 /// "Byzantine-Robust Distributed Learning", definitions 1 and 2).
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum AggregationRule {
     /// The weighted mean.
     #[default]
@@ -34,12 +34,6 @@ pub enum AggregationRule {
     Median,
     /// The trimmed mean, which drops the given number of elements from both extremes of each coordinate.
     Trimmed(u32),
-}
-
-impl Aggregation {
-    pub(super) fn is_default(&self) -> bool {
-        *self == Self::default()
-    }
 }
 
 impl AggregationRule {
@@ -74,19 +68,7 @@ impl FromStr for AggregationRule {
     }
 }
 
-impl TryFrom<String> for AggregationRule {
-    type Error = String;
-
-    fn try_from(text: String) -> Result<Self, String> {
-        text.parse()
-    }
-}
-
-impl From<AggregationRule> for String {
-    fn from(rule: AggregationRule) -> Self {
-        rule.to_string()
-    }
-}
+written_as_text!(AggregationRule);
 
 impl Plan {
     pub(super) fn check_aggregation(&self) -> Result<(), PlanError> {

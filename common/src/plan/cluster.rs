@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Membership;
 use crate::ids::{ServerId, ShardId, WorkerId};
+use crate::text::is_default;
 use crate::wire::Replicas;
 
 /// The numbers of servers, shards and workers in a run, and its fault tolerance settings.
@@ -18,7 +19,7 @@ pub struct Cluster {
     /// The number of shards per server process. Each shard has its own thread.
     pub shards_per_server: u32,
     /// The number of standbys per shard, either 0 or 1. A standby is an identical copy on another server.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub replicas: u32,
     /// The number of worker processes at the start of the run.
     pub workers: u32,
@@ -49,10 +50,6 @@ pub const STALL_TIMEOUT_S: u64 = 600;
 
 /// The lower bound on the number of streams that a peer is allowed to open to a server.
 const STREAMS_MIN: u32 = 512;
-
-fn is_zero(number: &u32) -> bool {
-    *number == 0
-}
 
 fn lease_s() -> u64 {
     LEASE_S

@@ -12,9 +12,3 @@ pub enum LogRetention {
     /// Retains all push records, so that the final model can be recomputed from them.
     All,
 }
-
-impl LogRetention {
-    pub(super) fn is_newest(&self) -> bool {
-        *self == Self::Newest
-    }
-}

@@ -66,6 +66,7 @@ use crate::metric::{self, Metric};
 use crate::optimizer::Optimizer;
 use crate::placement::{BUCKET_SHARD_PARAMETERS_MIN, Placement, PlacementError, SHARDS_MAX};
 use crate::schedule::Schedule;
+use crate::text::is_default;
 
 /// The current version of the plan's file format.
 pub const FORMAT: u32 = 13;
@@ -116,7 +117,7 @@ pub struct Plan {
     /// The seed of all random numbers in the run. It is at most 2^63 - 1, the largest TOML integer.
     pub seed: u64,
     /// The retention policy for push records in the run's log.
-    #[serde(default, skip_serializing_if = "LogRetention::is_newest")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub log: LogRetention,
     /// The metric of `--metric`. See [`Plan::ranking_metric`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -124,7 +125,7 @@ pub struct Plan {
     /// The training mode, such as sync, async or fedavg.
     pub mode: Mode,
     /// The rules for accepting and aggregating federated updates.
-    #[serde(default, skip_serializing_if = "Aggregation::is_default")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub aggregation: Aggregation,
     /// The aggregator that finishes each round in place of the shards, if any.
     #[serde(default, skip_serializing_if = "AggregatorSettings::is_none")]
@@ -135,7 +136,7 @@ pub struct Plan {
     /// The servers and workers of the run.
     pub cluster: Cluster,
     /// The grouping of processes into nodes.
-    #[serde(default, skip_serializing_if = "Topology::is_default")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub topology: Topology,
     /// The clients that own the training data, and how the data is partitioned among them.
     pub clients: Clients,
@@ -145,7 +146,7 @@ pub struct Plan {
     /// The batch size, the number of epochs and other settings of the training loop.
     pub training: Training,
     /// The wire encodings of pushes and pulls.
-    #[serde(default, skip_serializing_if = "Codecs::is_default")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub codecs: Codecs,
     /// The optimizer with which the shards apply the mean gradient.
     pub optimizer: Optimizer,
@@ -299,10 +300,6 @@ impl Codecs {
         if step == Step::RESULT { Codec::F32 } else { self.pull }
     }
 
-    fn is_default(&self) -> bool {
-        *self == Self::default()
-    }
-
     fn check(self) -> Result<(), PlanError> {
         if self.pull.is_stateless() || Patch::for_codec(self.pull).is_some() {
             return Ok(());
@@ -330,7 +327,7 @@ pub struct Data {
     /// empty if the data was unavailable when the plan was created.
     pub fingerprint: String,
     /// The class names, feature names and feature scaling.
-    #[serde(default, skip_serializing_if = "Schema::is_empty")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub schema: Schema,
 }
 

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{Partition, Plan, PlanError};
+use crate::text::is_default;
 
 /// The file layout and scale of a run's ratings, and the L2 penalty on embedding rows.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -18,14 +19,10 @@ pub struct RatingSchema {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub header: Vec<String>,
     /// The L2 penalty that every row gets once per epoch, however many ratings it has. It is 0 before format 6.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub row_penalty: f64,
     /// The mapping between ratings and the model's scores.
     pub scale: RatingScale,
-}
-
-fn is_zero(number: &f64) -> bool {
-    *number == 0.0
 }
 
 /// The columns of a ratings file, each given by name or by 1-based position. Columns that are `None` are

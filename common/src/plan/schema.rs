@@ -138,10 +138,6 @@ impl Schema {
         ))
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        *self == Self::default()
-    }
-
     /// Whether any feature column is boolean or categorical.
     pub fn has_encoded_columns(&self) -> bool {
         !self.booleans.is_empty() || !self.categories.is_empty()

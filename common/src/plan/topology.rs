@@ -20,10 +20,6 @@ pub struct Topology {
 }
 
 impl Topology {
-    pub(super) fn is_default(&self) -> bool {
-        *self == Self::default()
-    }
-
     /// The number of nodes with workers, if they are known.
     pub fn node_count(&self) -> Option<u32> {
         self.nodes.iter().max().map(|last| last + 1)
