@@ -5,8 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::federated::{check_float, check_integer};
-use super::{BATCH_MAX, ClientWeighting, Mode, Plan, PlanError};
+use super::{BATCH_MAX, ClientWeighting, Mode, Plan, PlanError, check_range};
 use crate::text::written_as_text;
 
 /// The settings that protect a model from faulty clients.
@@ -74,14 +73,14 @@ impl Plan {
     pub(super) fn check_aggregation(&self) -> Result<(), PlanError> {
         let Aggregation { rule, norm_max, weight_max } = self.aggregation;
         if let Some(factor) = norm_max {
-            check_float("--norm-max", factor, 1.0..=1e30)?;
+            check_range("--norm-max", factor, 1.0..=1e30)?;
             if self.study.is_none() {
                 return PlanError::range("--norm-max", factor, "only `windlass serve` limits the norm");
             }
         }
         let fedavg = if let Mode::Fedavg(fedavg) = &self.mode { Some(fedavg) } else { None };
         if let Some(examples) = weight_max {
-            check_integer("--weight-max", examples.into(), 1, BATCH_MAX.into())?;
+            check_range("--weight-max", examples, 1..=BATCH_MAX)?;
             if rule != AggregationRule::Mean
                 || self.aggregator.rule.is_some()
                 || fedavg.is_none_or(|fedavg| fedavg.weights != ClientWeighting::Examples)

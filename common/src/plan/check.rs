@@ -1,10 +1,9 @@
 //! Validates a plan's settings, both individually and in combination.
 
-use super::federated::{check_float, check_integer};
 use super::{
     BATCH_MAX, CLIENTS_MAX, COHORT_MAX, COMPENSATED_WORKERS_MAX, CUSTOM_MODEL, Clients, HELD_BYTES_MAX,
     Hosting, KEEP_ALL, KEEP_MAX, Membership, Mode, Model, Partition, Plan, PlanError, RESIDUAL_BYTES_MAX,
-    SERVERS_MAX, SHARDS_PER_SERVER_MAX, Sampler, UpdateRule, WORKERS_MAX,
+    SERVERS_MAX, SHARDS_PER_SERVER_MAX, Sampler, UpdateRule, WORKERS_MAX, check_range,
 };
 use crate::codec::Codec;
 use crate::optimizer::Optimizer;
@@ -26,34 +25,24 @@ impl Plan {
         }
         let (cluster, training) = (&self.cluster, &self.training);
         self.codecs.check()?;
-        check_integer("--seed", self.seed, 0, i64::MAX as u64)?;
-        check_integer(
-            "--servers",
-            cluster.servers.into(),
-            1 + u64::from(cluster.dedicated),
-            SERVERS_MAX.into(),
-        )?;
-        check_integer(
-            "--shards-per-server",
-            cluster.shards_per_server.into(),
-            1,
-            SHARDS_PER_SERVER_MAX.into(),
-        )?;
-        check_integer("--workers", cluster.workers.into(), 1, WORKERS_MAX.into())?;
-        check_integer("--join-timeout", cluster.join_deadline_s, 1, 86_400)?;
-        check_integer("--rejoin-timeout", cluster.rejoin_deadline_s, 1, 86_400)?;
-        check_integer("--lease", cluster.lease_s, 3, 3600)?;
-        check_integer("--stall-timeout", cluster.stall_deadline_s, 1, 86_400)?;
+        check_range("--seed", self.seed, 0..=i64::MAX as u64)?;
+        check_range("--servers", cluster.servers, 1 + u32::from(cluster.dedicated)..=SERVERS_MAX)?;
+        check_range("--shards-per-server", cluster.shards_per_server, 1..=SHARDS_PER_SERVER_MAX)?;
+        check_range("--workers", cluster.workers, 1..=WORKERS_MAX)?;
+        check_range("--join-timeout", cluster.join_deadline_s, 1..=86_400)?;
+        check_range("--rejoin-timeout", cluster.rejoin_deadline_s, 1..=86_400)?;
+        check_range("--lease", cluster.lease_s, 3..=3600)?;
+        check_range("--stall-timeout", cluster.stall_deadline_s, 1..=86_400)?;
         if let Membership::Elastic { workers_max } = cluster.membership {
-            check_integer("--workers-max", workers_max.into(), cluster.workers.into(), WORKERS_MAX.into())?;
+            check_range("--workers-max", workers_max, cluster.workers..=WORKERS_MAX)?;
         }
         if self.checkpoints.keep != KEEP_ALL {
-            check_integer("--keep", self.checkpoints.keep.into(), 1, KEEP_MAX.into())?;
+            check_range("--keep", self.checkpoints.keep, 1..=KEEP_MAX)?;
         }
-        check_integer("--batch-size", training.batch.into(), 1, BATCH_MAX.into())?;
-        check_integer("--compute-threads", training.compute_threads.into(), 1, 1024)?;
-        check_integer("--evaluate-every", training.evaluate_every, 1, i64::MAX as u64)?;
-        check_integer("the number of training examples", self.data.train_examples, 1, u32::MAX.into())?;
+        check_range("--batch-size", training.batch, 1..=BATCH_MAX)?;
+        check_range("--compute-threads", training.compute_threads, 1..=1024)?;
+        check_range("--evaluate-every", training.evaluate_every, 1..=i64::MAX as u64)?;
+        check_range("the number of training examples", self.data.train_examples, 1..=u64::from(u32::MAX))?;
         self.data.schema.check()?;
         let is_open =
             training.passes == f64::INFINITY && (self.model.name == CUSTOM_MODEL || self.study.is_some());
@@ -83,14 +72,9 @@ impl Plan {
                 format!("with {} workers, use at most {}", cluster.workers, cluster.workers - 1),
             );
         }
-        let to_plan_error = |flag, e: &dyn std::fmt::Display| PlanError::Range {
-            flag,
-            found: String::new(),
-            possible: e.to_string(),
-        };
-        self.optimizer.check().map_err(|e| to_plan_error("--optimizer", &e))?;
+        self.optimizer.check().or_else(|e| PlanError::range("--optimizer", "", e.to_string()))?;
         self.check_updates()?;
-        self.schedule.check().map_err(|e| to_plan_error("learning rate schedule", &e))?;
+        self.schedule.check().or_else(|e| PlanError::range("learning rate schedule", "", e.to_string()))?;
         self.placement()?;
         self.check_memory()
     }
@@ -103,8 +87,8 @@ impl Plan {
         }
         for rule in updates {
             if let UpdateRule::Optimizer { rate, weight_decay } = *rule {
-                check_float("the learning rate multiplier of a variable", rate, 0.0..=1e6)?;
-                check_float("the weight decay of a variable", weight_decay.unwrap_or(0.0), 0.0..=1e6)?;
+                check_range("the learning rate multiplier of a variable", rate, 0.0..=1e6)?;
+                check_range("the weight decay of a variable", weight_decay.unwrap_or(0.0), 0.0..=1e6)?;
             }
         }
         Ok(())
@@ -173,8 +157,8 @@ impl Plan {
     fn check_clients(&self) -> Result<(), PlanError> {
         let Clients { count, partition, held_out, feature_noise, sizes, shared_state: _, driven_by_app: _ } =
             &self.clients;
-        check_float("--client-holdout", *held_out, 0.0..=0.99)?;
-        check_float("--feature-noise", *feature_noise, 0.0..=1e6)?;
+        check_range("--client-holdout", *held_out, 0.0..=0.99)?;
+        check_range("--feature-noise", *feature_noise, 0.0..=1e6)?;
         let workers = self.cluster.workers_max();
         if *partition == Partition::Own && *count != workers {
             return PlanError::range(
@@ -192,7 +176,7 @@ impl Plan {
             );
         }
         self.heterogeneity.check(workers)?;
-        check_integer("--clients", (*count).into(), workers.into(), CLIENTS_MAX.into())?;
+        check_range("--clients", *count, workers..=CLIENTS_MAX)?;
         if !sizes.is_empty() && sizes.len() != *count as usize {
             return PlanError::range(
                 "the number of client sizes",
@@ -242,9 +226,7 @@ impl Plan {
                 self.check_compensation(*compensation)?;
                 self.mode.check_in_flight()
             }
-            Mode::Softsync { buffer, .. } => {
-                check_integer("--buffer", (*buffer).into(), 1, COHORT_MAX.into())
-            }
+            Mode::Softsync { buffer, .. } => check_range("--buffer", *buffer, 1..=COHORT_MAX),
             Mode::Fedavg(fedavg) => {
                 fedavg.check(self.clients.count)?;
                 if fedavg.hosting == Hosting::Balanced && self.clients.partition == Partition::Own {
@@ -265,7 +247,7 @@ impl Plan {
                 Ok(())
             }
             Mode::Fedbuff { buffer, local, .. } => {
-                check_integer("--buffer", (*buffer).into(), 1, COHORT_MAX.into())?;
+                check_range("--buffer", *buffer, 1..=COHORT_MAX)?;
                 local.check()
             }
             Mode::Fedasync { local, .. } => {

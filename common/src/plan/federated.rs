@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::PlanError;
+use super::{PlanError, check_range};
 
 /// The maximum number of clients in a run. The coordinator and every shard store a few bytes per client.
 pub const CLIENTS_MAX: u32 = 1 << 20;
@@ -164,22 +164,22 @@ impl LocalWork {
     /// # Errors
     /// Reports the invalid flag, with its value and a hint on what is allowed.
     pub fn check(&self) -> Result<(), PlanError> {
-        let most = u64::from(super::BATCH_MAX);
+        let most = super::BATCH_MAX;
         match self.steps {
-            Some(steps) => check_integer("--local-steps", steps, 1, most)?,
-            None => check_integer("--local-epochs", self.passes.into(), 1, 100_000)?,
+            Some(steps) => check_range("--local-steps", steps, 1..=u64::from(most))?,
+            None => check_range("--local-epochs", self.passes, 1..=100_000)?,
         }
         if let Some(batch) = self.batch {
-            check_integer("--batch-size", batch.into(), 1, most)?;
+            check_range("--batch-size", batch, 1..=most)?;
         }
-        check_float("--local-lr", self.rate, 1e-30..=1e6)?;
-        check_float("--local-lr-decay", self.rate_decay, 1e-6..=1.0)?;
-        check_float("--local-momentum", self.momentum, 0.0..=0.999_999)?;
-        check_float("--local-weight-decay", self.weight_decay, 0.0..=1e6)?;
-        check_float("--proximal", self.proximal, 0.0..=1e6)?;
-        check_float("--stragglers", self.stragglers, 0.0..=1.0)?;
+        check_range("--local-lr", self.rate, 1e-30..=1e6)?;
+        check_range("--local-lr-decay", self.rate_decay, 1e-6..=1.0)?;
+        check_range("--local-momentum", self.momentum, 0.0..=0.999_999)?;
+        check_range("--local-weight-decay", self.weight_decay, 0.0..=1e6)?;
+        check_range("--proximal", self.proximal, 0.0..=1e6)?;
+        check_range("--stragglers", self.stragglers, 0.0..=1.0)?;
         if let Some(norm) = self.clip_norm {
-            check_float("--clip-norm", norm, 1e-30..=1e30)?;
+            check_range("--clip-norm", norm, 1e-30..=1e30)?;
         }
         if self.stragglers > 0.0 && (self.steps.is_some() || self.passes < 2) {
             return PlanError::range(
@@ -206,12 +206,12 @@ impl Fedavg {
     /// # Errors
     /// Reports the invalid flag, with its value and a hint on what is allowed.
     pub fn check(&self, clients: u32) -> Result<(), PlanError> {
-        check_integer("--rounds", self.rounds, 1, ROUNDS_MAX)?;
-        check_integer("--cohort", self.cohort.into(), 1, clients.min(COHORT_MAX).into())?;
-        check_integer("--ask", self.asked.into(), self.cohort.into(), clients.min(COHORT_MAX).into())?;
-        check_integer("--quorum", self.quorum.into(), 1, self.cohort.into())?;
+        check_range("--rounds", self.rounds, 1..=ROUNDS_MAX)?;
+        check_range("--cohort", self.cohort, 1..=clients.min(COHORT_MAX))?;
+        check_range("--ask", self.asked, self.cohort..=clients.min(COHORT_MAX))?;
+        check_range("--quorum", self.quorum, 1..=self.cohort)?;
         if let Some(ms) = self.deadline_ms {
-            check_integer("--round-deadline", ms, 1, 86_400_000)?;
+            check_range("--round-deadline", ms, 1..=86_400_000)?;
         }
         if let Sampler::List { rounds } = &self.sampler {
             let is_valid = |list: &Vec<u32>| {
@@ -232,26 +232,6 @@ impl Fedavg {
         }
         self.local.check()
     }
-}
-
-pub(super) fn check_integer(flag: &'static str, found: u64, min: u64, max: u64) -> Result<(), PlanError> {
-    if (min..=max).contains(&found) {
-        return Ok(());
-    }
-    let hint = format!("use a value from {min} to {max}");
-    PlanError::range(flag, found, hint)
-}
-
-pub(super) fn check_float(
-    flag: &'static str,
-    found: f64,
-    range: std::ops::RangeInclusive<f64>,
-) -> Result<(), PlanError> {
-    if range.contains(&found) {
-        return Ok(());
-    }
-    let hint = format!("use a value from {} to {}", range.start(), range.end());
-    PlanError::range(flag, found, hint)
 }
 
 #[cfg(test)]

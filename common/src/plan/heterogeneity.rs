@@ -16,8 +16,7 @@ use std::ops::RangeInclusive;
 use serde::{Deserialize, Serialize};
 
 use self::text::Microseconds;
-use super::PlanError;
-use super::federated::check_float;
+use super::{PlanError, check_range};
 use crate::ids::{Step, WorkerId};
 use crate::rng::{Rng, RngPurpose};
 
@@ -147,7 +146,7 @@ impl Heterogeneity {
             let hint = "slow workers multiply the emulated step time, so add `--step-time`";
             return PlanError::range("--slow-workers", self.slow_workers, hint);
         }
-        check_float("--slow-factor", self.slow_factor, 1.0..=SLOW_FACTOR_MAX)?;
+        check_range("--slow-factor", self.slow_factor, 1.0..=SLOW_FACTOR_MAX)?;
         if let Err(hint) = self.slow_pattern.check() {
             return PlanError::range("--slow-pattern", self.slow_pattern, hint);
         }

@@ -27,6 +27,9 @@ mod study;
 mod tables;
 mod topology;
 
+use std::fmt::Display;
+use std::ops::RangeInclusive;
+
 use serde::{Deserialize, Serialize};
 
 pub use aggregation::{Aggregation, AggregationRule};
@@ -449,6 +452,18 @@ impl PlanError {
     fn range<T>(flag: &'static str, found: impl ToString, hint: impl Into<String>) -> Result<T, Self> {
         Err(Self::Range { flag, found: found.to_string(), possible: hint.into() })
     }
+}
+
+/// Checks that a flag's value is within `range`.
+fn check_range<T: PartialOrd + Display>(
+    flag: &'static str,
+    found: T,
+    range: RangeInclusive<T>,
+) -> Result<(), PlanError> {
+    if range.contains(&found) {
+        return Ok(());
+    }
+    PlanError::range(flag, found, format!("use a value from {} to {}", range.start(), range.end()))
 }
 
 impl Plan {

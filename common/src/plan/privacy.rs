@@ -1,8 +1,9 @@
 //! Checks that client-level differential privacy covers a plan.
 
 use super::aggregator::ClientPrivacy;
-use super::federated::{check_float, check_integer};
-use super::{CLIENTS_MAX, COHORT_MAX, ClientWeighting, Fedavg, Mode, Plan, PlanError, Sampler, UpdateRule};
+use super::{
+    CLIENTS_MAX, COHORT_MAX, ClientWeighting, Fedavg, Mode, Plan, PlanError, Sampler, UpdateRule, check_range,
+};
 use crate::codec::Codec;
 use crate::privacy::{NOISE_RANGE, PrivacyLoss};
 
@@ -36,11 +37,11 @@ impl ClientPrivacy {
     }
 
     fn check(&self) -> Result<(), PlanError> {
-        check_float("--dp-clip", self.clip, 1e-9..=1e9)?;
-        check_float("--dp-noise", self.noise, NOISE_RANGE)?;
-        check_float("--dp-delta", self.delta, 1e-15..=0.1)?;
-        check_integer("--clients", self.population.into(), 1, CLIENTS_MAX.into())?;
-        self.epsilon_max.map_or(Ok(()), |epsilon| check_float("--dp-epsilon", epsilon, 0.001..=1e6))
+        check_range("--dp-clip", self.clip, 1e-9..=1e9)?;
+        check_range("--dp-noise", self.noise, NOISE_RANGE)?;
+        check_range("--dp-delta", self.delta, 1e-15..=0.1)?;
+        check_range("--clients", self.population, 1..=CLIENTS_MAX)?;
+        self.epsilon_max.map_or(Ok(()), |epsilon| check_range("--dp-epsilon", epsilon, 0.001..=1e6))
     }
 }
 

@@ -2,8 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::federated::{check_float, check_integer};
-use super::{AggregationRule, ClientWeighting, Membership, Mode, Partition, Plan, PlanError, ROUNDS_MAX};
+use super::{
+    AggregationRule, ClientWeighting, Membership, Mode, Partition, Plan, PlanError, ROUNDS_MAX, check_range,
+};
 use crate::metric::{ACCURACY, AUC};
 
 /// The number of worker slots in a study. A slot is never used twice.
@@ -90,15 +91,15 @@ impl Plan {
         }
         match (&self.mode, study.steps) {
             (Mode::Fedavg(fedavg), None) if fedavg.cohort == self.clients.count => {}
-            (Mode::Fedbuff { .. }, Some(steps)) => check_integer("--rounds", steps, 1, ROUNDS_MAX)?,
+            (Mode::Fedbuff { .. }, Some(steps)) => check_range("--rounds", steps, 1..=ROUNDS_MAX)?,
             _ => return PlanError::range("--mode", &self.mode, "a study uses fedavg or fedbuff"),
         }
         if let Some(quorum) = study.quorum {
-            check_integer("--quorum", quorum.into(), 1, cluster.workers.into())?;
+            check_range("--quorum", quorum, 1..=cluster.workers)?;
         }
         let is_fraction = [ACCURACY, AUC].contains(&self.ranking_metric().name.as_str());
         let range = if is_fraction { 0.0..=1.0 } else { f64::MIN..=f64::MAX };
-        study.target.map_or(Ok(()), |target| check_float("--target", target, range))?;
+        study.target.map_or(Ok(()), |target| check_range("--target", target, range))?;
         match self.combiner_obstacle().filter(|_| study.is_combiner) {
             Some(setting) => PlanError::range("combiner", "", format!("it cannot be used with `{setting}`")),
             None => Ok(()),
