@@ -165,7 +165,7 @@ pub struct Plan {
 }
 
 /// The clients that own the training data, and how the data is partitioned among them.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Clients {
     /// The number of clients.
@@ -194,16 +194,7 @@ pub struct Clients {
 impl Clients {
     /// Creates one client per worker, with a random IID partition of the data.
     pub fn one_per_worker(workers: u32) -> Self {
-        let (partition, sizes) = (Partition::Iid, Vec::new());
-        Self {
-            count: workers,
-            partition,
-            held_out: 0.0,
-            feature_noise: 0.0,
-            sizes,
-            shared_state: false,
-            driven_by_app: false,
-        }
+        Self { count: workers, partition: Partition::Iid, ..Self::default() }
     }
 }
 
@@ -335,7 +326,7 @@ pub struct Data {
 }
 
 /// The description of a run's model: its name, tensors and embedding tables.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Model {
     /// The name that identifies the model to workers, such as `2nn`.
@@ -358,13 +349,7 @@ pub struct Model {
 impl Model {
     /// Creates a model whose variables all use the plan's optimizer and learning rate.
     pub fn new(name: impl Into<String>, variables: Vec<Variable>) -> Self {
-        Self {
-            name: name.into(),
-            variables,
-            updates: Vec::new(),
-            untrained: String::new(),
-            tables: Vec::new(),
-        }
+        Self { name: name.into(), variables, ..Self::default() }
     }
 
     /// For each variable, whether its rule is [`UpdateRule::Change`]. The result may be empty if none is.
