@@ -3,9 +3,9 @@
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
+use crate::checksum::{checksum_hex, verify_checksum};
 use crate::error::{CheckpointError, StoreError};
 use crate::name;
-use crate::shard_file::checksum_hex;
 use crate::store::Store;
 
 /// The manifest's entry for the file with an aggregator's state.
@@ -34,11 +34,7 @@ impl AggregatorFile {
     pub(crate) fn read(&self, store: &dyn Store) -> Result<Vec<u8>, CheckpointError> {
         let state =
             store.read(&self.name).map_err(|error| CheckpointError::from_read_error(&self.name, error))?;
-        match checksum_hex(xxh3_128(&state)) {
-            found if found == self.hash => Ok(state),
-            found => {
-                Err(CheckpointError::Checksum { file: self.name.clone(), found, expected: self.hash.clone() })
-            }
-        }
+        verify_checksum(&self.name, xxh3_128(&state), &self.hash)?;
+        Ok(state)
     }
 }

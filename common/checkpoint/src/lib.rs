@@ -19,6 +19,7 @@ compile_error!(
 
 mod aggregator_file;
 mod checkpoint;
+mod checksum;
 mod content;
 mod directory;
 mod error;

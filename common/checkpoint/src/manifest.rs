@@ -11,10 +11,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::aggregator_file::AggregatorFile;
+use crate::checksum::{checksum_hex, verify_checksum};
 use crate::error::{CheckpointError, StoreError};
 use crate::name;
 use crate::row_file::RowFile;
-use crate::shard_file::{ShardFile, SliceEntry, checksum_hex};
+use crate::shard_file::{ShardFile, SliceEntry};
 use crate::store::Store;
 
 /// The text at the start of every manifest file.
@@ -245,14 +246,7 @@ impl Manifest {
             let (found, right) = (bytes.len() as u64, right.saturating_add(line));
             return Err(CheckpointError::Length { file: file.to_owned(), found, expected: right });
         }
-        let found = checksum_hex(xxhash_rust::xxh3::xxh3_128(body));
-        if found != hash {
-            return Err(CheckpointError::Checksum {
-                file: file.to_owned(),
-                found,
-                expected: hash.to_owned(),
-            });
-        }
+        verify_checksum(file, xxhash_rust::xxh3::xxh3_128(body), hash)?;
         if head != header(format, body).as_bytes() {
             return Err(invalid_first_line());
         }

@@ -11,11 +11,10 @@ use serde::{Deserialize, Serialize};
 use windlass_common::embedding::{Conversion, Factors, RecordKind, Table, TableSpec};
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::content::CHUNK_BYTES;
+use crate::checksum::{HashingReader, checksum_hex};
 use crate::error::{CheckpointError, StoreError};
 use crate::name;
-use crate::shard_file::checksum_hex;
-use crate::store::{Store, StoredFile};
+use crate::store::Store;
 
 /// The manifest entry for the file with a shard's embedding rows.
 #[derive(Serialize, Deserialize, Clone, Debug, PartialEq)]
@@ -149,65 +148,25 @@ impl RowFile {
         specs: &[TableSpec],
         mut visit: impl FnMut(usize, RecordKind, &[u32]),
     ) -> Result<(), CheckpointError> {
-        let mut reader = RowFileReader::open(store, self)?;
+        let mut reader = HashingReader::open(store, &self.name, self.bytes)?;
         for (index, (entry, spec)) in self.tables.iter().zip(specs).enumerate() {
             for (kind, count) in entry.counts() {
-                let (words, block) = (spec.layout().words(kind), spec.layout().block_records(kind));
-                reader.read(count as usize * words, block * words, |records| visit(index, kind, records))?;
+                let words = spec.layout().words(kind);
+                let (total, block_words) =
+                    (count as usize * words, spec.layout().block_records(kind) * words);
+                let mut buffer = vec![0_u32; total.min(block_words)];
+                for done in (0..total).step_by(block_words) {
+                    let block = &mut buffer[..block_words.min(total - done)];
+                    reader.read_exact(cast_slice_mut(block)).map_err(|error| reader.read_error(&error))?;
+                    visit(index, kind, block);
+                }
             }
         }
-        reader.finish()
+        reader.verify(&self.name, &self.xxh3, |_, _| {})
     }
 
     /// Checks the file's length and checksum.
     pub(crate) fn verify(&self, store: &dyn Store) -> Result<(), CheckpointError> {
-        let mut reader = RowFileReader::open(store, self)?;
-        reader.read(self.bytes as usize / 4, CHUNK_BYTES as usize / 4, |_| {})?;
-        reader.finish()
-    }
-}
-
-struct RowFileReader<'a> {
-    /// The manifest entry, with the file's expected length and checksum.
-    file: &'a RowFile,
-    /// The open file in the store.
-    stored: StoredFile<'a>,
-    /// The checksum of the bytes read so far.
-    hash: Xxh3,
-}
-
-impl<'a> RowFileReader<'a> {
-    fn open(store: &'a dyn Store, file: &'a RowFile) -> Result<Self, CheckpointError> {
-        Ok(Self { file, stored: StoredFile::open(store, &file.name, file.bytes)?, hash: Xxh3::new() })
-    }
-
-    fn read(
-        &mut self,
-        words: usize,
-        block_words: usize,
-        mut visit: impl FnMut(&[u32]),
-    ) -> Result<(), CheckpointError> {
-        let mut buffer = vec![0_u32; words.min(block_words)];
-        for done in (0..words).step_by(block_words) {
-            let block = &mut buffer[..block_words.min(words - done)];
-            let read = self.stored.reader.read_exact(cast_slice_mut(block));
-            read.map_err(|error| {
-                CheckpointError::Unreadable(StoreError::failed("read", self.stored.location.clone(), &error))
-            })?;
-            self.hash.update(cast_slice(block));
-            visit(block);
-        }
-        Ok(())
-    }
-
-    fn finish(self) -> Result<(), CheckpointError> {
-        match checksum_hex(self.hash.digest128()) {
-            found if found == self.file.xxh3 => Ok(()),
-            found => Err(CheckpointError::Checksum {
-                file: self.file.name.clone(),
-                found,
-                expected: self.file.xxh3.clone(),
-            }),
-        }
+        HashingReader::open(store, &self.name, self.bytes)?.verify(&self.name, &self.xxh3, |_, _| {})
     }
 }

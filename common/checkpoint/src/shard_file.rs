@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::checkpoint::TensorKind;
+use crate::checksum::checksum_hex;
 use crate::content::ByteSource;
 use crate::error::StoreError;
 use crate::row_file::RowFile;
@@ -184,11 +185,6 @@ pub(crate) fn tensor_name(kind: &TensorKind<'_>, start: u64, variable: &str) -> 
         TensorKind::Parameters => format!("values/{start}/{variable}"),
         TensorKind::OptimizerState(state) => format!("state/{state}/{start}/{variable}"),
     }
-}
-
-/// Formats a checksum as 32 hexadecimal digits.
-pub(crate) fn checksum_hex(hash: u128) -> String {
-    format!("{hash:032x}")
 }
 
 /// Parses a tensor name into the optimizer state (`None` for parameters), the slice's start and the variable.

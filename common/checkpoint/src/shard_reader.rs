@@ -5,20 +5,18 @@
 //! Tensor offsets are in bytes, relative to the end of the header.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, Read};
 use std::ops::Range;
 
 use safetensors::tensor::{Dtype, Metadata};
-use xxhash_rust::xxh3::Xxh3;
 
 use crate::checkpoint::TensorKind;
-use crate::content::CHUNK_BYTES;
-use crate::error::{CheckpointError, StoreError};
+use crate::checksum::HashingReader;
+use crate::error::CheckpointError;
 use crate::header::{HeaderError, SafetensorsHeader};
 use crate::shard_file::{
-    RESIDUAL_PREFIX, SCRIPT_STATE, ShardFile, SliceEntry, checksum_hex, parse_tensor_name, tensor_name,
+    RESIDUAL_PREFIX, SCRIPT_STATE, ShardFile, SliceEntry, parse_tensor_name, tensor_name,
 };
-use crate::store::{Store, StoredFile};
+use crate::store::Store;
 
 /// An open shard file whose header has been read. Its contents are unverified until it has been read to the
 /// end.
@@ -34,13 +32,12 @@ pub(crate) struct ShardReader<'a> {
 impl<'a> ShardReader<'a> {
     /// Checks the length of a file, and reads its header.
     pub(crate) fn open(store: &'a dyn Store, file: &'a ShardFile) -> Result<Self, CheckpointError> {
-        let stored = StoredFile::open(store, &file.name, file.bytes)?;
-        let mut source = HashingReader { stored, hash: Xxh3::new(), position: 0 };
+        let mut source = HashingReader::open(store, &file.name, file.bytes)?;
         match SafetensorsHeader::read(&mut source, file.bytes) {
             Ok(SafetensorsHeader { metadata, .. }) => Ok(Self { file, metadata, source }),
             Err(HeaderError::Unreadable(error)) => Err(source.read_error(&error)),
             Err(invalid) => source
-                .verify(file, |_, _| {})
+                .verify(&file.name, &file.xxh3, |_, _| {})
                 .and(Err(CheckpointError::malformed(&file.name, invalid.to_string()))),
         }
     }
@@ -51,7 +48,9 @@ impl<'a> ShardReader<'a> {
         &mut self,
         found: Result<T, CheckpointError>,
     ) -> Result<T, CheckpointError> {
-        found.or_else(|damage| self.source.verify(self.file, |_, _| {}).and(Err(damage)))
+        found.or_else(|damage| {
+            self.source.verify(&self.file.name, &self.file.xxh3, |_, _| {}).and(Err(damage))
+        })
     }
 
     /// Reads the tensor data and verifies the checksum.
@@ -66,7 +65,7 @@ impl<'a> ShardReader<'a> {
         let mut ranges = Vec::from_iter(ranges.into_iter().enumerate());
         ranges.sort_unstable_by_key(|(_, range)| range.start);
         let mut open = &ranges[..];
-        self.source.verify(self.file, |start, piece| {
+        self.source.verify(&self.file.name, &self.file.xxh3, |start, piece| {
             let end = start + piece.len();
             for (index, range) in open.iter().take_while(|(_, range)| range.start < end) {
                 let (from, to) = (range.start.max(start), range.end.min(end));
@@ -183,55 +182,5 @@ impl<'a> ShardReader<'a> {
             }
         }
         Ok(())
-    }
-}
-
-/// A reader that computes the checksum of a stored file as it is read.
-struct HashingReader<'a> {
-    /// The open file in the store.
-    stored: StoredFile<'a>,
-    /// The checksum of the bytes read so far.
-    hash: Xxh3,
-    /// The number of bytes read so far.
-    position: u64,
-}
-
-impl HashingReader<'_> {
-    /// Reads the rest of the file and verifies the checksum. `visit` receives each chunk with its offset from
-    /// the position at which this call started.
-    fn verify(
-        &mut self,
-        file: &ShardFile,
-        mut visit: impl FnMut(usize, &[u8]),
-    ) -> Result<(), CheckpointError> {
-        let rest = (file.bytes - self.position) as usize;
-        let mut buffer = vec![0; rest.min(CHUNK_BYTES as usize)];
-        for start in (0..rest).step_by(CHUNK_BYTES as usize) {
-            let piece = &mut buffer[..(rest - start).min(CHUNK_BYTES as usize)];
-            self.read_exact(piece).map_err(|error| self.read_error(&error))?;
-            visit(start, piece);
-        }
-        let found = checksum_hex(self.hash.digest128());
-        if found != file.xxh3 {
-            return Err(CheckpointError::Checksum {
-                file: file.name.clone(),
-                found,
-                expected: file.xxh3.clone(),
-            });
-        }
-        Ok(())
-    }
-
-    fn read_error(&self, error: &io::Error) -> CheckpointError {
-        CheckpointError::Unreadable(StoreError::failed("read", &self.stored.location, error))
-    }
-}
-
-impl Read for HashingReader<'_> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let count = self.stored.reader.read(buffer)?;
-        self.hash.update(&buffer[..count]);
-        self.position += count as u64;
-        Ok(count)
     }
 }

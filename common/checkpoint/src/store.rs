@@ -8,7 +8,7 @@ use std::io::Read;
 use std::sync::Arc;
 
 use crate::content::ByteChunks;
-use crate::error::{CheckpointError, StoreError};
+use crate::error::StoreError;
 use crate::local::LocalStore;
 
 /// A file that is open for reading.
@@ -20,17 +20,6 @@ pub struct StoredFile<'a> {
     pub bytes: u64,
     /// A reader for the file's contents.
     pub reader: Box<dyn Read + 'a>,
-}
-
-impl<'a> StoredFile<'a> {
-    /// Opens a file of a checkpoint, which must have the length that the manifest lists.
-    pub(crate) fn open(store: &'a dyn Store, name: &str, expected: u64) -> Result<Self, CheckpointError> {
-        let stored = store.open(name).map_err(|error| CheckpointError::from_read_error(name, error))?;
-        if stored.bytes != expected {
-            return Err(CheckpointError::Length { file: name.to_owned(), found: stored.bytes, expected });
-        }
-        Ok(stored)
-    }
 }
 
 /// A storage backend for checkpoint files, whose names have the form `directory/file`. Every implementation
