@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::thread;
 
 use bytes::Bytes;
-use crossbeam::channel::{self, Receiver, Sender, TrySendError};
+use crossbeam::channel::{self, Sender};
 use serde::{Deserialize, Serialize};
 use windlass_checkpoint::{
     AggregatorFile, ByteSource, Manifest, Pruner, ResidualPart, ShardFile, SlicePart, Store, StoreError,
@@ -64,29 +64,9 @@ pub(crate) fn parse_residual_name(name: &str) -> Option<(ClientId, WorkerId)> {
     Some((ClientId(client.parse().ok()?), WorkerId(worker.parse().ok()?)))
 }
 
-/// A callback that receives the report for the coordinator once writing a shard's part has succeeded or
-/// failed.
-pub(crate) type PartCallback = Box<dyn FnOnce(Report) + Send>;
-
-/// A callback that runs when a checkpoint is complete, or receives the reason why it failed.
-pub(crate) type ManifestCallback = Box<dyn FnOnce(Result<(), String>) + Send>;
-
-/// A request to write a shard's part of a checkpoint, or its manifest.
-enum WriteJob {
-    Part {
-        checkpoint: u64,
-        shard: ShardId,
-        image: Box<ShardImage>,
-        done: PartCallback,
-    },
-    Manifest {
-        manifest: Box<Manifest>,
-        aggregator_state: Bytes,
-        keep: usize,
-        log: Option<File>,
-        done: ManifestCallback,
-    },
-}
+/// A request to write a shard's part of a checkpoint, or its manifest. It is called with the state of the writer
+/// thread, or with the reason why it could not be queued.
+type WriteJob = Box<dyn FnOnce(Result<&mut WriterThread, String>) + Send>;
 
 /// The failure reason that is reported when the write queue is full.
 const QUEUE_FULL_REASON: &str = "earlier checkpoints are still being written";
@@ -103,53 +83,54 @@ impl CheckpointWriter {
     /// # Errors
     /// If the plan's layout or placement is invalid, or the thread cannot be spawned.
     pub(crate) fn start(store: Arc<dyn Store>, plan: &Plan, shards: usize) -> anyhow::Result<Self> {
-        let (jobs, receiver) = channel::bounded(QUEUED_PER_SHARD_MAX * shards.max(1) + 1);
+        let (jobs, queue) = channel::bounded::<WriteJob>(QUEUED_PER_SHARD_MAX * shards.max(1) + 1);
         let (layout, placement) = (plan.layout()?, plan.placement()?);
         let state_names = plan.optimizer.state_names();
-        let writer = WriterThread { store, layout, placement, state_names, pruner: Pruner::default() };
-        thread::Builder::new().name("checkpoint_writer".into()).spawn(move || writer.run(&receiver))?;
+        let mut writer = WriterThread { store, layout, placement, state_names, pruner: Pruner::default() };
+        let run = move || queue.iter().for_each(|job| job(Ok(&mut writer)));
+        thread::Builder::new().name("checkpoint_writer".into()).spawn(run)?;
         Ok(Self { jobs })
     }
 
-    /// Queues a shard's part of a checkpoint for writing.
+    /// Queues a shard's part of a checkpoint for writing. `done` receives the report for the coordinator once
+    /// that has succeeded or failed.
     pub(crate) fn queue_part(
         &self,
         checkpoint: u64,
         shard: ShardId,
         image: Box<ShardImage>,
-        done: PartCallback,
+        done: impl FnOnce(Report) + Send + 'static,
     ) {
-        match self.jobs.try_send(WriteJob::Part { checkpoint, shard, image, done }) {
-            Ok(()) => {}
-            Err(TrySendError::Full(job) | TrySendError::Disconnected(job)) => {
-                if let WriteJob::Part { done, .. } = job {
-                    done(Report::CheckpointSaved { checkpoint, part: Err(QUEUE_FULL_REASON.into()) });
-                }
-            }
-        }
+        self.queue(Box::new(move |writer| {
+            let part = writer.and_then(|writer| match is_finite(&image) {
+                true => writer.write_part(checkpoint, shard, &image).map_err(|e| e.to_string()),
+                false => Err("training diverged: some parameters are not finite".into()),
+            });
+            drop(image);
+            done(Report::CheckpointSaved { checkpoint, part });
+        }));
     }
 
     /// Queues the manifest of a checkpoint whose parts are all stored. After writing it, the thread prunes
-    /// old checkpoints.
+    /// old checkpoints. `done` runs when the checkpoint is complete, or receives the reason why it failed.
     pub(crate) fn queue_manifest(
         &self,
         manifest: Manifest,
         aggregator_state: Bytes,
         keep: u32,
         log: Option<File>,
-        done: ManifestCallback,
+        done: impl FnOnce(Result<(), String>) + Send + 'static,
     ) {
-        let job = WriteJob::Manifest {
-            manifest: Box::new(manifest),
-            aggregator_state,
-            keep: keep as usize,
-            log,
-            done,
-        };
-        if let Err(TrySendError::Full(job) | TrySendError::Disconnected(job)) = self.jobs.try_send(job)
-            && let WriteJob::Manifest { done, .. } = job
-        {
-            done(Err(QUEUE_FULL_REASON.into()));
+        self.queue(Box::new(move |writer| {
+            done(writer.and_then(|writer| {
+                writer.commit_manifest(manifest, &aggregator_state, keep as usize, log.as_ref())
+            }));
+        }));
+    }
+
+    fn queue(&self, job: WriteJob) {
+        if let Err(rejected) = self.jobs.try_send(job) {
+            rejected.into_inner()(Err(QUEUE_FULL_REASON.into()));
         }
     }
 }
@@ -174,24 +155,6 @@ struct WriterThread {
 }
 
 impl WriterThread {
-    fn run(mut self, jobs: &Receiver<WriteJob>) {
-        for job in jobs {
-            match job {
-                WriteJob::Part { checkpoint, shard, image, done } => {
-                    let part = match is_finite(&image) {
-                        true => self.write_part(checkpoint, shard, &image).map_err(|e| e.to_string()),
-                        false => Err("training diverged: some parameters are not finite".into()),
-                    };
-                    drop(image);
-                    done(Report::CheckpointSaved { checkpoint, part });
-                }
-                WriteJob::Manifest { manifest, aggregator_state, keep, log, done } => {
-                    done(self.commit_manifest(*manifest, &aggregator_state, keep, log.as_ref()));
-                }
-            }
-        }
-    }
-
     fn write_part(&self, checkpoint: u64, shard: ShardId, image: &ShardImage) -> Result<String, StoreError> {
         let mut slices = Vec::with_capacity(image.slices.len());
         for (slice, slice_state) in self.placement.of_shard(shard).iter().zip(&image.slices) {

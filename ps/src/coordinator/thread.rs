@@ -63,12 +63,6 @@ struct ControlSession {
     wants_profiles: bool,
 }
 
-/// The checkpoint writer, and the location that it writes to.
-pub(crate) struct CheckpointTarget {
-    pub(crate) checkpoint_writer: CheckpointWriter,
-    pub(crate) location: String,
-}
-
 /// Starts the coordinator thread. It receives messages on `inputs`, and reports on `ended` how this lineage
 /// ended.
 ///
@@ -78,7 +72,7 @@ pub(crate) fn spawn(
     plan: Plan,
     start: LineageStart,
     (directory, final_model): (RunDirectory, Arc<FinalModel>),
-    checkpoints: CheckpointTarget,
+    (checkpoint_writer, checkpoint_location): (CheckpointWriter, String),
     (meters, study, aggregator): (Arc<Meters>, Option<StudyReporter>, Option<AggregatorThread>),
     (input_sender, inputs): (Sender<CoordinatorInput>, Receiver<CoordinatorInput>),
     (placement_sender, placement, ended): (
@@ -130,7 +124,8 @@ pub(crate) fn spawn(
         directory,
         log,
         decisions,
-        checkpoints,
+        checkpoint_writer,
+        checkpoint_location,
         input_sender,
         sessions: HashMap::new(),
         final_model,
@@ -172,8 +167,9 @@ struct CoordinatorThread {
     log: EventLog,
     /// The write-ahead log of lineages, membership changes and placements.
     decisions: DecisionLog,
-    /// The checkpoint writer, and the location that it writes to.
-    checkpoints: CheckpointTarget,
+    checkpoint_writer: CheckpointWriter,
+    /// The location that the checkpoint writer writes to.
+    checkpoint_location: String,
     /// The sender through which the checkpoint writer reports back to this thread.
     input_sender: Sender<CoordinatorInput>,
     /// The cumulative statistics from which the run's summary is built.
@@ -489,7 +485,7 @@ impl CoordinatorThread {
         };
         *is_admitted |= matches!(body, Body::Welcome(_));
         if let (Body::Welcome(welcome), Role::Server(_)) = (&mut body, connection.peer()) {
-            welcome.checkpoints.clone_from(&self.checkpoints.location);
+            welcome.checkpoints.clone_from(&self.checkpoint_location);
             welcome.initial_state =
                 with_logged_records(welcome.initial_state.clone(), &self.acknowledged_records, &self.plan);
         }

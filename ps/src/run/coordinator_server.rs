@@ -35,7 +35,7 @@ use crate::coordinator::message::{
 };
 use crate::coordinator::start::{LineageStart, ResumeFrom};
 use crate::coordinator::study_link::{StudyLink, StudyReporter};
-use crate::coordinator::thread::{self, CheckpointTarget};
+use crate::coordinator::thread::{self};
 use crate::run::directory::{self, CHECKPOINTS_DIRECTORY, MODEL_FILE, RunDirectory};
 use crate::run::feature_statistics::pool_feature_statistics;
 use crate::run::loading::while_loading;
@@ -233,7 +233,7 @@ async fn run_lineage(
         plan.clone(),
         start,
         (directory.clone(), Arc::clone(&final_model)),
-        CheckpointTarget { checkpoint_writer: checkpoint_writer.clone(), location: checkpoints.to_owned() },
+        (checkpoint_writer.clone(), checkpoints.to_owned()),
         (
             Arc::clone(&process.local_shards.meters),
             study.as_ref().map(StudyReporter::new),
@@ -258,29 +258,20 @@ async fn run_lineage(
         lobby,
     });
     let shared = process.connection_context(plan, envelope, Some(Arc::clone(&control)));
-    let reporter_for = |shard: ShardId| {
-        let (to_coordinator, meters, checkpoint_writer) =
-            (inputs.clone(), Arc::clone(&shared.meters), checkpoint_writer.clone());
-        move |message| {
-            let input = match message {
-                ShardMessage::Report(report) => CoordinatorInput::Event(Event::Report { shard, report }),
-                ShardMessage::Image { checkpoint, image } => {
-                    let to_coordinator = to_coordinator.clone();
-                    let done = Box::new(move |report| {
-                        let _ = to_coordinator.send(CoordinatorInput::Event(Event::Report { shard, report }));
-                    });
-                    return checkpoint_writer.queue_part(checkpoint, shard, image, done);
-                }
-                ShardMessage::Export { what, pieces } => CoordinatorInput::Export { shard, what, pieces },
-                ShardMessage::RoundPart(part) => CoordinatorInput::RoundPart { shard, part },
-                ShardMessage::Final { snapshot, tables, partial } => {
-                    let _ = to_coordinator.send(meter_report(&meters));
-                    let (report, values) = final_report(&snapshot, partial);
-                    CoordinatorInput::FinalParameters { shard, report, values, tables }
-                }
-            };
-            let _ = to_coordinator.send(input);
-        }
+    let (to_coordinator, meters) = (inputs.clone(), Arc::clone(&shared.meters));
+    let report_shard = move |shard: ShardId, message| {
+        let input = match message {
+            ShardMessage::Report(report) => CoordinatorInput::Event(Event::Report { shard, report }),
+            ShardMessage::Image { .. } => unreachable!("images go directly to the checkpoint writer"),
+            ShardMessage::Export { what, pieces } => CoordinatorInput::Export { shard, what, pieces },
+            ShardMessage::RoundPart(part) => CoordinatorInput::RoundPart { shard, part },
+            ShardMessage::Final { snapshot, tables, partial } => {
+                let _ = to_coordinator.send(meter_report(&meters));
+                let (report, values) = final_report(&snapshot, partial);
+                CoordinatorInput::FinalParameters { shard, report, values, tables }
+            }
+        };
+        let _ = to_coordinator.send(input);
     };
     // Without standbys the placement is known before the servers have joined.
     let is_placement_static = plan.cluster.replicas == 0;
@@ -304,9 +295,10 @@ async fn run_lineage(
         tokio::select! {
             Some(placed) = placed.recv() => {
                 let PlacedShards { placement, initial_state, addresses } = placed;
-                let initial_state = LineageSetup { plan, envelope, placement, initial_state: &initial_state, store };
+                let (initial_state, checkpoint_writer) = (&initial_state, &checkpoint_writer);
+                let setup = LineageSetup { plan, envelope, placement, initial_state, store, checkpoint_writer };
                 let report = async || send_input(&inputs, CoordinatorInput::Event(Event::ServerLoading)).await;
-                let load = || process.local_shards.start(&initial_state, &reporter_for);
+                let load = || process.local_shards.start(&setup, &report_shard);
                 let served = while_loading(process.endpoint, plan, report, load)?;
                 // Make the shards reachable first, because workers connect to them as soon as the coordinator
                 // knows of them.

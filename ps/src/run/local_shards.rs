@@ -7,7 +7,7 @@ use std::thread::JoinHandle;
 use windlass_checkpoint::Store;
 use windlass_common::exit::Exit;
 use windlass_common::ids::{ServerId, ShardId};
-use windlass_common::plan::{Mode, Plan};
+use windlass_common::plan::Plan;
 use windlass_common::wire::{Envelope, InitialState, ProfileSource, Replicas, Report};
 use windlass_process::{Failure, OrExit};
 use windlass_ps_core::coordinator::ReplicaInfo;
@@ -17,6 +17,7 @@ use windlass_ps_core::store::Snapshot;
 use windlass_transport::{Endpoint, RuntimeThread};
 
 use crate::checkpoint::reader;
+use crate::checkpoint::writer::CheckpointWriter;
 use crate::connections::meter::Meters;
 use crate::connections::push_payload::Gradient;
 use crate::replication::primary::{self, StandbyRoute};
@@ -87,14 +88,14 @@ pub(crate) struct LineageSetup<'a> {
     pub(crate) initial_state: &'a InitialState,
     /// The storage that holds the run's checkpoints.
     pub(crate) store: &'a Arc<dyn Store>,
+    /// Stores the shards' parts of new checkpoints.
+    pub(crate) checkpoint_writer: &'a CheckpointWriter,
 }
 
-impl LineageSetup<'_> {
-    /// The shards that this server is the primary of.
-    pub(crate) fn primaries_on(&self, server: ServerId) -> Vec<ShardId> {
-        let all = (0..).map(ShardId).zip(&self.placement);
-        all.filter(|(_, replicas)| replicas.primary == server).map(|(shard, _)| shard).collect()
-    }
+/// The shards that a server is the primary of.
+pub(crate) fn primaries_on(placement: &[Replicas], server: ServerId) -> impl Iterator<Item = ShardId> {
+    let all = (0..).map(ShardId).zip(placement);
+    all.filter(move |(_, replicas)| replicas.primary == server).map(|(shard, _)| shard)
 }
 
 impl LocalShards {
@@ -120,15 +121,15 @@ impl LocalShards {
     }
 
     /// Starts the shards of a lineage from local replicas, a checkpoint or the initial parameters. Unused
-    /// replicas are dropped. `reporter_for` returns the callback that receives a shard's messages.
+    /// replicas are dropped. `report` receives the shards' messages, except for the images of checkpoints.
     ///
     /// # Errors
     /// If a checkpoint cannot be read, a thread cannot be spawned, or this server lacks a replica that the
     /// run is resuming from.
-    pub(crate) fn start<T: FnMut(ShardMessage) + Send + 'static>(
+    pub(crate) fn start(
         &mut self,
         setup: &LineageSetup<'_>,
-        mut reporter_for: impl FnMut(ShardId) -> T,
+        report: &(impl Fn(ShardId, ShardMessage) + Clone + Send + 'static),
     ) -> Result<ServedShards, Failure> {
         let mut idle = std::mem::take(&mut self.idle);
         if !matches!(setup.initial_state, InitialState::Copies { .. }) {
@@ -136,23 +137,22 @@ impl LocalShards {
             idle.clear();
         }
         let mut shards = Vec::new();
-        for id in setup.primaries_on(self.id) {
+        for id in primaries_on(&setup.placement, self.id) {
             let mut initial_effects = Vec::new();
             let mut shard = load_shard(setup, id, idle.remove(&id), &mut initial_effects)?;
             self.update_pool.iter().for_each(|update_pool| shard.set_thread_pool(update_pool.clone()));
-            let environment = (Arc::clone(&self.meters), setup.plan.heterogeneity.has_links());
-            // All shards have the same rounds, so the timings of shard 0 are representative.
-            let has_rounds = id == ShardId(0) && matches!(setup.plan.mode, Mode::Fedavg(_));
-            let profiler = Profiler::new(self.meters.recorder(ProfileSource::Shard(id), has_rounds));
-            let (handle, thread) = shard::spawn(
-                (id, setup.plan),
-                shard,
-                initial_effects,
-                environment,
-                profiler,
-                reporter_for(id),
-            )
-            .or_exit(Exit::System)?;
+            let (report, checkpoint_writer) = (report.clone(), setup.checkpoint_writer.clone());
+            let report = move |message| match message {
+                ShardMessage::Image { checkpoint, image } => {
+                    let report = report.clone();
+                    let done = move |written| report(id, ShardMessage::Report(written));
+                    checkpoint_writer.queue_part(checkpoint, id, image, done);
+                }
+                message => report(id, message),
+            };
+            let (handle, thread) =
+                shard::spawn((id, setup.plan), shard, initial_effects, &self.meters, report)
+                    .or_exit(Exit::System)?;
             self.primaries.push((id, thread));
             shards.push((id, handle));
         }

@@ -28,7 +28,7 @@ use crate::connections::flow_control::enable_network_threads;
 use crate::connections::table_blocks::send_tables;
 use crate::coordinator::message::QUEUED_OUTGOING_MAX;
 use crate::run::loading::while_loading;
-use crate::run::local_shards::{LineageSetup, LocalShards, final_report};
+use crate::run::local_shards::{LineageSetup, LocalShards, final_report, primaries_on};
 use crate::run::process::ProcessState;
 use crate::runtime::{InterruptSignal, METER_REPORT_INTERVAL, SHUTDOWN_TIMEOUT, run_blocking};
 use crate::shard::message::ShardMessage;
@@ -223,38 +223,27 @@ async fn run_lineage(
         }
         return Err(Failure::new(Exit::Input, reason));
     }
+    let placement = placement(&plan, &welcome);
+    enable_network_threads(process.endpoint, &plan).or_exit(Exit::Usage)?;
+    let checkpoint_writer =
+        CheckpointWriter::start(Arc::clone(&store), &plan, primaries_on(&placement, id).count())
+            .or_exit(Exit::System)?;
     let setup = LineageSetup {
         plan: &plan,
         envelope,
-        placement: placement(&plan, &welcome),
+        placement,
         initial_state: &welcome.initial_state,
         store: &store,
+        checkpoint_writer: &checkpoint_writer,
     };
-    enable_network_threads(process.endpoint, &plan).or_exit(Exit::Usage)?;
-    let checkpoint_writer = CheckpointWriter::start(Arc::clone(&store), &plan, setup.primaries_on(id).len())
-        .or_exit(Exit::System)?;
     let (outgoing, queue) = mpsc::channel(QUEUED_OUTGOING_MAX);
-    let reporter_for = |shard: ShardId| {
-        let (outgoing, checkpoint_writer) = (outgoing.clone(), checkpoint_writer.clone());
-        // The shard threads and the checkpoint writer run outside the async runtime, so they may block.
-        move |message| match message {
-            ShardMessage::Image { checkpoint, image } => {
-                let outgoing = outgoing.clone();
-                let done = Box::new(move |report| {
-                    let _ = outgoing.blocking_send((shard, ShardMessage::Report(report)));
-                });
-                checkpoint_writer.queue_part(checkpoint, shard, image, done);
-            }
-            message => {
-                let _ = outgoing.blocking_send((shard, message));
-            }
-        }
-    };
+    // The shard threads and the checkpoint writer run outside the async runtime, so they may block.
+    let report = move |shard, message| drop(outgoing.blocking_send((shard, message)));
     // Send errors are ignored here, because the loop below detects a lost coordinator.
     let report_loading =
         async || drop(send(&mut sender, envelope, &mut buffer, Body::Starting, Vec::new()).await);
     let served = match while_loading(process.endpoint, &plan, report_loading, || {
-        process.local_shards.start(&setup, reporter_for)
+        process.local_shards.start(&setup, &report)
     }) {
         // Loading may have failed because the checkpoint was being relayed from server 0.
         Err(failure) if connection.is_closed() => {
@@ -352,7 +341,6 @@ async fn run_lineage(
         // exit.
         let _ = writer.await;
     }
-    drop(outgoing);
     process.stop_shards(&shared, matches!(end, LineageOutcome::Stop(StopReason::Completed))).await;
     if let LineageOutcome::CoordinatorLost(..) = end {
         shared.connections.close("lost the connection to the coordinator");

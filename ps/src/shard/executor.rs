@@ -6,7 +6,9 @@ use std::time::Instant;
 
 use crossbeam::channel::Receiver;
 use tokio::sync::{mpsc, oneshot};
-use windlass_common::wire::{Report, SettledPushRecord, ShardReport};
+use windlass_common::ids::ShardId;
+use windlass_common::plan::{Mode, Plan};
+use windlass_common::wire::{ProfileSource, Report, SettledPushRecord, ShardReport};
 use windlass_ps_core::SessionId;
 use windlass_ps_core::replica::{DeferredOutput, GateDecision, ReplicationGate};
 use windlass_ps_core::shard::{Effect, Event, Reply, Shard};
@@ -73,12 +75,14 @@ pub(super) struct ShardExecutor {
 impl ShardExecutor {
     /// Creates an executor and executes `initial_effects`.
     pub(super) fn new(
+        (id, plan): (ShardId, &Plan),
         shard: Shard<Gradient>,
         initial_effects: Vec<Effect>,
         queue: Receiver<ShardInput>,
-        (meters, has_emulated_links): (Arc<Meters>, bool),
-        profiler: Profiler,
+        meters: &Arc<Meters>,
     ) -> Self {
+        // All shards have the same rounds, so the timings of shard 0 are representative.
+        let has_rounds = id == ShardId(0) && matches!(plan.mode, Mode::Fedavg(_));
         let sends_receipts = shard.needs_receipts();
         let evaluation_point = shard.evaluation_points_after(0).next().map_or(0, |(point, _)| point);
         let mut executor = Self {
@@ -89,12 +93,12 @@ impl ShardExecutor {
             effects: initial_effects,
             gate: ReplicationGate::default(),
             standby: None,
-            has_emulated_links,
+            has_emulated_links: plan.heterogeneity.has_links(),
             sends_receipts,
             in_sync_at_entry: None,
             evaluation_point,
-            meters,
-            profiler,
+            meters: Arc::clone(meters),
+            profiler: Profiler::new(meters.recorder(ProfileSource::Shard(id), has_rounds)),
             outbox: Vec::new(),
         };
         executor.drain_effects();

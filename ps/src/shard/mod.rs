@@ -33,7 +33,6 @@ use crate::connections::meter::Meters;
 use crate::connections::push_payload::{Gradient, PushReader};
 use crate::shard::executor::ShardExecutor;
 use crate::shard::message::{PendingReply, ShardInput, ShardMessage};
-use crate::shard::profiler::Profiler;
 use crate::shard::replica_log::NumberedEntry;
 
 /// The maximum number of requests queued for a shard. While the queue is full, sessions stop reading their
@@ -209,7 +208,7 @@ fn row_id_count(event: &Event<Gradient>) -> usize {
 }
 
 /// Executes `initial_effects` and starts the shard's thread. `report` forwards messages to the coordinator
-/// and may block. `has_emulated_links` specifies whether the links to all workers are emulated.
+/// and may block.
 ///
 /// # Errors
 /// If the thread cannot be spawned.
@@ -217,16 +216,14 @@ pub(crate) fn spawn(
     (id, plan): (ShardId, &Plan),
     shard: Shard<Gradient>,
     initial_effects: Vec<Effect>,
-    (meters, has_emulated_links): (Arc<Meters>, bool),
-    profiler: Profiler,
+    meters: &Arc<Meters>,
     report: impl FnMut(ShardMessage) + Send + 'static,
 ) -> std::io::Result<(ShardHandle, JoinHandle<Shard<Gradient>>)> {
     let (inputs, receiver) = channel::bounded(QUEUED_REQUESTS_MAX + QUEUED_COMMANDS_MAX);
     let (retains_payload, decodes_lazily) = (shard.is_replicated(), shard.decodes_during_update());
     let settled_max = shard.held_max();
     let push_reader = PushReader { shape: Arc::new(shard.shape().clone()), retains_payload, decodes_lazily };
-    let executor =
-        ShardExecutor::new(shard, initial_effects, receiver.clone(), (meters, has_emulated_links), profiler);
+    let executor = ShardExecutor::new((id, plan), shard, initial_effects, receiver.clone(), meters);
     let executor = Arc::new(Mutex::new(Some(executor)));
     let request_permits = Arc::new(Semaphore::new(QUEUED_REQUESTS_MAX));
     let (thread_executor, thread) =

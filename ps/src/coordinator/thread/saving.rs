@@ -19,9 +19,9 @@ impl CoordinatorThread {
         let parts: Result<Vec<WrittenPart>, _> =
             parts.iter().map(|part| serde_json::from_str(part)).collect();
         let input_sender = self.input_sender.clone();
-        let done = Box::new(move |result| {
+        let done = move |result| {
             let _ = input_sender.send(CoordinatorInput::Event(Event::CheckpointSaved { number, result }));
-        });
+        };
         let parts = match parts {
             Ok(parts) => parts,
             Err(error) => {
@@ -51,7 +51,7 @@ impl CoordinatorThread {
             aggregator: None,
             state: serde_json::to_value(manifest_state).expect("manifest state is serializable as JSON"),
         };
-        self.checkpoints.checkpoint_writer.queue_manifest(
+        self.checkpoint_writer.queue_manifest(
             manifest,
             std::mem::take(&mut self.aggregator.state_at_cut),
             self.plan.checkpoints.keep,
