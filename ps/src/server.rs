@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use windlass_common::exit::Exit;
-use windlass_common::ids::ServerId;
+use windlass_common::ids::{RunId, ServerId};
 use windlass_common::plan::Plan;
 use windlass_common::wire::StopReason;
 use windlass_process::{Failure, OrExit};
@@ -22,7 +22,8 @@ use crate::aggregator::AggregatorThread;
 use crate::connections::flow_control::limits;
 use crate::run::coordinator_server::{self, CoordinatorOptions};
 use crate::run::local_shards::LocalShards;
-use crate::run::shard_server::{self, AdvertisedAddress, CoordinatorTimeouts};
+use crate::run::process::ProcessState;
+use crate::run::shard_server::{self, ShardServer};
 use crate::runtime::{InterruptSignal, PEER_IDLE_TIMEOUT, SHUTDOWN_TIMEOUT};
 use crate::shard::update_pool::UpdatePool;
 
@@ -134,6 +135,8 @@ fn serve_on_endpoint<'a>(
             0 | 1 => None,
             threads => Some(Arc::new(UpdatePool::new(threads).or_exit(Exit::System)?)),
         };
+        let process =
+            |id| ProcessState::new(&endpoint, LocalShards::new(id, update_pool), idle_timeout, interrupted);
         let stop = match (options.identity.role(), options.role) {
             (
                 Role::Server(ServerId(0)),
@@ -147,29 +150,19 @@ fn serve_on_endpoint<'a>(
                     checkpoints,
                     aggregator,
                     advertise: options.advertise.unwrap_or_default(),
-                    idle_timeout,
                 };
-                coordinator_server::run_coordinator(
-                    &endpoint,
-                    LocalShards::new(ServerId(0), update_pool),
-                    (coordinator, None),
-                    interrupted,
-                )
-                .await?
+                coordinator_server::run_coordinator(process(ServerId(0)), coordinator, None).await?
             }
             (Role::Server(id), ServerRole::Shards { coordinator }) if id != ServerId(0) => {
-                let advertised_address =
-                    AdvertisedAddress { address: options.advertise, port: address.port() };
-                let timeouts = CoordinatorTimeouts { connect_timeout: options.connect_timeout, idle_timeout };
-                shard_server::run_shard_server(
-                    &endpoint,
-                    (id, LocalShards::new(id, update_pool)),
-                    &coordinator,
-                    advertised_address,
-                    timeouts,
-                    interrupted,
-                )
-                .await?
+                let server = ShardServer {
+                    process: process(id),
+                    id,
+                    run: RunId::default(),
+                    coordinator: &coordinator,
+                    advertise: options.advertise,
+                    port: address.port(),
+                };
+                shard_server::run_shard_server(server, options.connect_timeout).await?
             }
             (role, server_role) => {
                 let needed = match server_role {

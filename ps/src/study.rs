@@ -21,6 +21,7 @@ pub use crate::coordinator::study_link::{StudyLink, StudyReport};
 use crate::run::coordinator_server::{CoordinatorOptions, run_coordinator};
 pub use crate::run::feature_statistics::pool_site_statistics;
 use crate::run::local_shards::LocalShards;
+use crate::run::process::ProcessState;
 use crate::runtime::PEER_IDLE_TIMEOUT;
 
 /// Starts or resumes the study in `directory`, and serves until training has ended. Dropping the future is like a
@@ -42,10 +43,10 @@ pub async fn serve_study(
         checkpoints: None,
         aggregator,
         advertise: String::new(),
-        idle_timeout: PEER_IDLE_TIMEOUT,
     };
     let (shards, never) = (LocalShards::new(ServerId(0), None), Box::pin(std::future::pending()));
-    match Box::pin(run_coordinator(endpoint, shards, (options, Some(link)), never)).await? {
+    let process = ProcessState::new(endpoint, shards, PEER_IDLE_TIMEOUT, never);
+    match Box::pin(run_coordinator(process, options, Some(link))).await? {
         StopReason::Completed => Ok(()),
         StopReason::Failed { reason, kind } => Err(Failure::new(Exit::Run, reason).with_kind(kind)),
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow};
-use crossbeam::channel::{self, Sender};
+use crossbeam::channel::{self};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{sleep, timeout};
@@ -16,8 +16,7 @@ use windlass_common::plan::Plan;
 use windlass_common::wire::{Envelope, InitialState, StopReason};
 use windlass_process::{Failure, OrExit};
 use windlass_ps_core::SessionId;
-use windlass_ps_core::coordinator::{Event, ReplicaInfo};
-use windlass_transport::Endpoint;
+use windlass_ps_core::coordinator::Event;
 
 use crate::aggregator::privacy::PrivateMean;
 use crate::aggregator::{Aggregator, AggregatorThread, SecureAggregator};
@@ -39,9 +38,9 @@ use crate::coordinator::thread::{self};
 use crate::run::directory::{self, CHECKPOINTS_DIRECTORY, MODEL_FILE, RunDirectory};
 use crate::run::feature_statistics::pool_feature_statistics;
 use crate::run::loading::while_loading;
-use crate::run::local_shards::{LineageSetup, LocalShards, final_report};
+use crate::run::local_shards::{LineageSetup, final_report};
 use crate::run::process::ProcessState;
-use crate::runtime::{InterruptSignal, METER_REPORT_INTERVAL, SHUTDOWN_TIMEOUT, run_blocking};
+use crate::runtime::{METER_REPORT_INTERVAL, SHUTDOWN_TIMEOUT, run_blocking};
 use crate::shard::message::ShardMessage;
 
 /// The options that only server 0 has.
@@ -58,8 +57,6 @@ pub(crate) struct CoordinatorOptions<'a> {
     pub(crate) advertise: String,
     /// The aggregator that the plan calls for, if any.
     pub(crate) aggregator: Option<AggregatorThread>,
-    /// How long a peer may pause in the middle of a frame.
-    pub(crate) idle_timeout: Duration,
 }
 
 /// The delay before retrying a failed write.
@@ -70,11 +67,11 @@ const WRITE_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// # Errors
 /// If the run cannot start or continue.
 pub(crate) async fn run_coordinator(
-    endpoint: &Endpoint,
-    local_shards: LocalShards,
-    (mut options, mut study): (CoordinatorOptions<'_>, Option<StudyLink>),
-    mut interrupted: InterruptSignal<'_>,
+    mut process: ProcessState<'_>,
+    mut options: CoordinatorOptions<'_>,
+    mut study: Option<StudyLink>,
 ) -> Result<StopReason, Failure> {
+    let endpoint = process.endpoint;
     let mut resume = options.resume.then_some(ResumeFrom::Replicas(None));
     let lobby = options.plan.aggregator.secure.then(Arc::<Lobby>::default);
     let built_in: Option<Box<dyn Aggregator>> =
@@ -96,7 +93,7 @@ pub(crate) async fn run_coordinator(
     if options.plan.data.schema.to_be_pooled {
         options.plan = match options.resume {
             true => directory::read_plan(options.run_directory).or_exit(Exit::Input)?,
-            false => pool_feature_statistics(endpoint, options.plan, &mut interrupted).await?,
+            false => pool_feature_statistics(endpoint, options.plan, &mut process.interrupted).await?,
         };
     }
     enable_network_threads(endpoint, &options.plan).or_exit(Exit::Usage)?;
@@ -112,7 +109,6 @@ pub(crate) async fn run_coordinator(
     };
     let store = windlass_checkpoint::open(&checkpoints).or_exit(Exit::Usage)?;
     let directory = RunDirectory::begin(options.run_directory, &options.plan).or_exit(Exit::System)?;
-    let mut process = ProcessState::new(endpoint, local_shards, options.idle_timeout, interrupted);
     let mut has_started = false;
     loop {
         let start =
@@ -283,10 +279,15 @@ async fn run_lineage(
             addresses: Vec::new(),
         });
     }
-    let joining =
-        LocalServerJoin { address: options.advertise.clone(), copies: process.local_shards.replicas() };
+    // Server 0 joins too, with the shard replicas that it holds from earlier lineages. It sends this request once its
+    // shards can accept commands.
+    let copies = process.local_shards.replicas();
+    let join_request = || {
+        let (session, address, copies) = (SessionId(0), options.advertise.clone(), copies.clone());
+        CoordinatorInput::Event(Event::ServerJoined { session, server: ServerId(0), address, copies })
+    };
     if !is_placement_static {
-        joining.send(&inputs).await;
+        send_input(&inputs, join_request()).await;
     }
 
     let mut meter_interval = tokio::time::interval(METER_REPORT_INTERVAL);
@@ -307,9 +308,9 @@ async fn run_lineage(
                     let (shard, handle) = (*shard, handle.clone());
                     send_input(&inputs, CoordinatorInput::LocalShard { shard, handle }).await;
                 }
-                process.local_shards.start_replication(served, &addresses, (process.endpoint, envelope), options.idle_timeout)?;
+                process.local_shards.start_replication(served, &addresses, (process.endpoint, envelope), process.idle_timeout)?;
                 if is_placement_static {
-                    joining.send(&inputs).await;
+                    send_input(&inputs, join_request()).await;
                 }
             }
             end = &mut end => break end.unwrap_or_else(|_| thread_exited()),
@@ -342,22 +343,6 @@ async fn run_lineage(
     control.flush_guard.lock().take();
     let _ = timeout(SHUTDOWN_TIMEOUT, async { while all_written.recv().await.is_some() {} }).await;
     Ok(end)
-}
-
-/// The join request of server 0 itself, with its address and shard replicas. It is sent to the coordinator
-/// once the shards of server 0 can accept commands.
-struct LocalServerJoin {
-    address: String,
-    /// The shard replicas that server 0 holds from earlier lineages.
-    copies: Vec<ReplicaInfo>,
-}
-
-impl LocalServerJoin {
-    async fn send(&self, inputs: &Sender<CoordinatorInput>) {
-        let (session, address, copies) = (SessionId(0), self.address.clone(), self.copies.clone());
-        let joined = Event::ServerJoined { session, server: ServerId(0), address, copies };
-        send_input(inputs, CoordinatorInput::Event(joined)).await;
-    }
 }
 
 fn meter_report(meters: &Meters) -> CoordinatorInput {

@@ -17,9 +17,7 @@ use windlass_common::wire::{
     Body, Envelope, HEADER_BYTES_MAX, Header, InitialState, Reject, Replicas, StopReason, Welcome,
 };
 use windlass_process::{Failure, OrExit};
-use windlass_transport::{
-    Connection, Endpoint, FrameError, FrameReceiver, FrameSender, Priority, Role, bytes_of,
-};
+use windlass_transport::{Connection, FrameError, FrameReceiver, FrameSender, Priority, Role, bytes_of};
 
 use crate::checkpoint::relay;
 use crate::checkpoint::writer::{CheckpointWriter, SHARED_STORAGE_HINT};
@@ -28,9 +26,9 @@ use crate::connections::flow_control::enable_network_threads;
 use crate::connections::table_blocks::send_tables;
 use crate::coordinator::message::QUEUED_OUTGOING_MAX;
 use crate::run::loading::while_loading;
-use crate::run::local_shards::{LineageSetup, LocalShards, final_report, primaries_on};
+use crate::run::local_shards::{LineageSetup, final_report, primaries_on};
 use crate::run::process::ProcessState;
-use crate::runtime::{InterruptSignal, METER_REPORT_INTERVAL, SHUTDOWN_TIMEOUT, run_blocking};
+use crate::runtime::{METER_REPORT_INTERVAL, SHUTDOWN_TIMEOUT, run_blocking};
 use crate::shard::message::ShardMessage;
 
 /// The delay before rejoining the coordinator.
@@ -39,18 +37,18 @@ const REJOIN_DELAY: Duration = Duration::from_millis(100);
 /// notice that a process has died.
 const DUPLICATE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The timeouts for connecting to the coordinator and for waiting for its next message.
-#[derive(Clone, Copy)]
-pub(crate) struct CoordinatorTimeouts {
-    pub(crate) connect_timeout: Duration,
-    pub(crate) idle_timeout: Duration,
-}
-
-/// The address at which peers reach this server: `address` if set, and otherwise `port` on the IP address
-/// that the server connects from.
-#[derive(Clone, Debug)]
-pub(crate) struct AdvertisedAddress {
-    pub(crate) address: Option<String>,
+/// A server that holds shards and joins the coordinator.
+pub(crate) struct ShardServer<'a> {
+    /// The state that outlasts a lineage.
+    pub(crate) process: ProcessState<'a>,
+    pub(crate) id: ServerId,
+    /// The run that this process has joined, or 0 before that. No other run admits it.
+    pub(crate) run: RunId,
+    /// The address of server 0.
+    pub(crate) coordinator: &'a str,
+    /// The address at which peers reach this server. Without one, they use `port` on the IP address that the
+    /// server connects from.
+    pub(crate) advertise: Option<String>,
     pub(crate) port: u16,
 }
 
@@ -66,33 +64,14 @@ enum LineageOutcome {
     Duplicate(Failure),
 }
 
-/// A server that holds shards and joins the coordinator.
-struct ShardServer<'a> {
-    /// The state that outlasts a lineage.
-    process: ProcessState<'a>,
-    id: ServerId,
-    /// The run that this process has joined, or 0 before that. No other run admits it.
-    run: RunId,
-    /// The address of server 0.
-    coordinator: &'a str,
-    /// The address at which peers reach this server.
-    advertised: AdvertisedAddress,
-}
-
 /// Runs a shard server until the run ends.
 ///
 /// # Errors
 /// If the server cannot start or continue.
 pub(crate) async fn run_shard_server(
-    endpoint: &Endpoint,
-    (id, local_shards): (ServerId, LocalShards),
-    coordinator: &str,
-    advertised: AdvertisedAddress,
-    CoordinatorTimeouts { connect_timeout, idle_timeout }: CoordinatorTimeouts,
-    interrupted: InterruptSignal<'_>,
+    mut server: ShardServer<'_>,
+    connect_timeout: Duration,
 ) -> Result<StopReason, Failure> {
-    let process = ProcessState::new(endpoint, local_shards, idle_timeout, interrupted);
-    let mut server = ShardServer { process, id, run: RunId::default(), coordinator, advertised };
     let mut join_timeout = connect_timeout;
     // When the coordinator was lost, and why.
     let mut lost: Option<(Instant, Failure)> = None;
@@ -136,7 +115,7 @@ pub(crate) async fn run_shard_server(
 impl ShardServer<'_> {
     /// The message with which this server joins.
     fn join_request(&self) -> Header {
-        let AdvertisedAddress { address, port } = self.advertised.clone();
+        let (address, port) = (self.advertise.clone(), self.port);
         let json = |copy| serde_json::to_string(&copy).expect("replica information is serializable as JSON");
         let copies = self.process.local_shards.replicas().into_iter().map(json).collect();
         Envelope { run: self.run, ..Envelope::default() }.header(Body::JoinServer { address, port, copies })
