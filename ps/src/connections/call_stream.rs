@@ -82,10 +82,9 @@ impl CallReader {
             HEADER_BYTES_MAX + slice_bytes + self.shard.row_bytes_max
         };
         while let Some(bytes) = self.receiver.header(limit, &mut buffer).await? {
-            let header = Header::decode_with_rows(bytes)
-                .map_err(|error| SessionError::Rejected(Reject::Malformed { reason: error.to_string() }))?;
+            let header = Header::decode_with_rows(bytes).map_err(SessionError::malformed)?;
             if self.is_study {
-                check_site(self.peer, &header.body).map_err(SessionError::Rejected)?;
+                check_site(self.peer, &header.body)?;
             }
             let from = header.envelope();
             if is_server != matches!(header.body, Body::NodeSum(_)) {

@@ -8,11 +8,16 @@ use windlass_transport::{ConnectionLost, FrameError};
 pub(crate) enum SessionError {
     #[error(transparent)]
     Frame(#[from] FrameError),
-    #[error("{0}")]
-    Rejected(Reject),
+    #[error(transparent)]
+    Rejected(#[from] Reject),
 }
 
 impl SessionError {
+    /// Rejects a message that cannot be decoded, or whose contents are invalid.
+    pub(crate) fn malformed(reason: impl ToString) -> Self {
+        Self::Rejected(Reject::Malformed { reason: reason.to_string() })
+    }
+
     /// Returns whether the connection timed out because the peer was silent.
     pub(crate) fn is_idle_timeout(&self) -> bool {
         matches!(self, Self::Frame(FrameError::Lost(ConnectionLost::TimedOut)))

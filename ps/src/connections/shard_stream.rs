@@ -8,7 +8,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use rkyv::util::AlignedVec;
 use tokio::sync::{mpsc, oneshot};
-use windlass_common::ids::WorkerId;
+use windlass_common::ids::{Sequence, WorkerId};
 use windlass_common::wire::{Body, Codec, Envelope, Header, Push, Reject};
 use windlass_ps_core::SessionId;
 use windlass_ps_core::shard::{Event, Reply, Request, ResidualsMessage, ResidualsPart};
@@ -70,7 +70,14 @@ pub(crate) async fn serve(
         constants,
         header,
     };
-    let result = read_while_writing(reader.run(), writing).await;
+    let reading = async {
+        let result = reader.run().await;
+        if let Err(SessionError::Rejected(reason)) = &result {
+            reader.reject(None, reason.clone()).await;
+        }
+        result
+    };
+    let result = read_while_writing(reading, writing).await;
     reader.shard.detach(session);
     result
 }
@@ -109,13 +116,8 @@ impl RequestReader {
             + HEADER_BYTES_PER_SLICE * self.shard.push_reader.shape.parts.len()
             + self.shard.row_bytes_max;
         while let Some(bytes) = self.receiver.header(limit, &mut self.header).await? {
-            let header = match Header::decode_with_rows(bytes) {
-                Ok(header) => header,
-                Err(error) => {
-                    // The start of the next frame is unknown, so the stream cannot continue.
-                    return self.reject_and_close(Reject::Malformed { reason: error.to_string() }).await;
-                }
-            };
+            // After an error, the start of the next frame is unknown, so the stream cannot continue.
+            let header = Header::decode_with_rows(bytes).map_err(SessionError::malformed)?;
             self.receiver.meter_as_payload(header.body.row_bytes());
             self.handle_frame(header).await?;
         }
@@ -149,13 +151,11 @@ impl RequestReader {
                 (Some((push, Some(norm))), pull)
             }
             (Body::Pull(pull), Role::Worker(_)) => (None, Some(pull)),
-            (body, peer) => return self.reject_and_close(forbidden(peer, &body)).await,
+            (body, peer) => return Err(forbidden(peer, &body).into()),
         };
-        if let Err(reason) = self.check_identity(header.worker) {
-            return self.reject_and_close(reason).await;
-        }
-        if let Some(Err(reason)) = pull.as_ref().map(|pull| self.shard.push_reader.shape.check_pull(pull)) {
-            return self.reject_and_close(reason).await;
+        self.check_identity(header.worker)?;
+        if let Some(pull) = &pull {
+            self.shard.push_reader.shape.check_pull(pull)?;
         }
         let push = match push {
             Some((mut push, Some(norm))) => {
@@ -192,9 +192,7 @@ impl RequestReader {
 
     /// Forwards a worker's residuals to the shard for a checkpoint.
     async fn receive_residuals(&mut self, header: &Header) -> Result<(), SessionError> {
-        if let Err(reason) = self.check_identity(header.worker) {
-            return self.reject_and_close(reason).await;
-        }
+        self.check_identity(header.worker)?;
         let values = usize::try_from(self.shard.push_reader.shape.parameter_count())
             .expect("a shard's parameters fit in memory");
         let (&Header { run, lineage, worker, incarnation, .. }, session) = (header, self.session);
@@ -213,8 +211,7 @@ impl RequestReader {
             Body::Residual { checkpoint, client, payload_bytes } => {
                 let expected = 4 * values as u64;
                 if payload_bytes != expected {
-                    let reason = Reject::WrongPayload { expected, found: payload_bytes };
-                    return self.reject_and_close(reason).await;
+                    return Err(Reject::WrongPayload { expected, found: payload_bytes }.into());
                 }
                 // The shard retains a residual for a long time, so its buffer does not come from the pool.
                 let mut residual = vec![0.0; values];
@@ -245,27 +242,25 @@ impl RequestReader {
             let limit =
                 Codec::F32.bytes_max(self.shard.push_reader.shape.parameter_count()).saturating_mul(2);
             if sent.bytes > limit {
-                return self.reject_and_close(reason).await.map(|()| None);
+                return Err(reason.into());
             }
             let bytes = usize::try_from(sent.bytes).expect("the payload is at most twice the shard's size");
             self.receiver.skip_payload(bytes).await?;
-            let _ = self.replies.send(Reply::Rejected { sequence: Some(push.sequence), reason }.into()).await;
+            self.reject(Some(push.sequence), reason).await;
             return Ok(None);
         }
         match self.shard.push_reader.read_part(&mut self.receiver, &self.pool, &mut push, sent).await? {
             Ok(gradient) => Ok(Some((push, gradient))),
             Err(error) => {
                 let reason = Reject::Undecodable { reason: error.to_string() };
-                let _ =
-                    self.replies.send(Reply::Rejected { sequence: Some(push.sequence), reason }.into()).await;
+                self.reject(Some(push.sequence), reason).await;
                 Ok(None)
             }
         }
     }
 
-    async fn reject_and_close(&self, reason: Reject) -> Result<(), SessionError> {
-        let _ = self.replies.send(Reply::Rejected { sequence: None, reason: reason.clone() }.into()).await;
-        Err(SessionError::Rejected(reason))
+    async fn reject(&self, sequence: Option<Sequence>, reason: Reject) {
+        let _ = self.replies.send(Reply::Rejected { sequence, reason }.into()).await;
     }
 }
 

@@ -118,8 +118,7 @@ impl ControlReader {
         let limit =
             if let Role::Server(_) = self.connection.peer() { HEADER_BYTES_MAX } else { CONTROL_BYTES_MAX };
         while let Some(bytes) = self.receiver.header(limit, &mut self.header).await? {
-            let header = Header::decode(bytes)
-                .map_err(|e| SessionError::Rejected(Reject::Malformed { reason: e.to_string() }))?;
+            let header = Header::decode(bytes).map_err(SessionError::malformed)?;
             self.handle_message(header.body).await?;
         }
         Ok(())
@@ -129,12 +128,12 @@ impl ControlReader {
     async fn handle_message(&mut self, body: Body) -> Result<(), SessionError> {
         let session = self.session;
         if self.control.plan.study.is_some() {
-            check_site(self.peer, &body).map_err(SessionError::Rejected)?;
+            check_site(self.peer, &body)?;
         }
         if let Body::Metrics { metrics, .. }
         | Body::Ask { question: ControlRequest::Validated { metrics, .. }, .. } = &body
         {
-            check_metrics(metrics).map_err(|reason| SessionError::Rejected(Reject::Malformed { reason }))?;
+            check_metrics(metrics).map_err(SessionError::malformed)?;
         }
         let event = match (body, self.peer) {
             (Body::JoinWorker { process, is_loading }, Role::Worker(worker)) => {
@@ -197,7 +196,7 @@ impl ControlReader {
             (Body::TableBlock { shard, table, block }, Role::Server(server)) => {
                 self.check_primary(server, shard)?;
                 let added = run_blocking(|| self.control.final_model.tables.lock().add(shard, table, block));
-                added.map_err(|reason| SessionError::Rejected(Reject::InvalidRows { reason }))?;
+                added.map_err(|reason| Reject::InvalidRows { reason })?;
                 Event::ResultArriving
             }
             (Body::ServerReport(meter), Role::Server(server)) => Event::ServerMetrics { server, meter },
@@ -242,9 +241,7 @@ impl ControlReader {
         let copies: Result<Vec<ReplicaInfo>, _> =
             copies.iter().map(|copy| serde_json::from_str(copy)).collect();
         let copies = copies.map_err(|error| {
-            SessionError::Rejected(Reject::Malformed {
-                reason: format!("invalid description of a shard copy: {error}"),
-            })
+            SessionError::malformed(format!("invalid description of a shard copy: {error}"))
         })?;
         let observed_address = std::net::SocketAddr::new(self.connection.remote_address().ip(), port);
         let address = address.unwrap_or_else(|| observed_address.to_string());

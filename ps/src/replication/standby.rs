@@ -125,13 +125,13 @@ pub(crate) async fn serve(
     let mut copies = TableAssembler::new(&handle.plan, handle.push_reader.shape.shard);
     let limit = HEADER_BYTES_MAX + if handle.plan.has_tables() { STEP_ROW_BYTES_MAX } else { 0 };
     while let Some(bytes) = receiver.header(limit, &mut buffer).await? {
-        let mut header = Header::decode_with_rows(bytes).map_err(|e| malformed(e.to_string()))?;
+        let mut header = Header::decode_with_rows(bytes).map_err(SessionError::malformed)?;
         if let Body::TableBlock { table, block, .. } = header.body {
-            run_blocking(|| copies.add(table, block)).map_err(malformed)?;
+            run_blocking(|| copies.add(table, block)).map_err(SessionError::malformed)?;
             continue;
         }
         let Body::LogEntry { log_entry: entry, .. } = &mut header.body else {
-            return Err(malformed("expected a replication log entry from the primary".into()));
+            return Err(SessionError::malformed("expected a replication log entry from the primary"));
         };
         let floats = read_entry_payload(&handle, entry, &mut receiver, &pool).await?;
         let ids: usize = entry.pushes().iter().map(|logged| RowGradients::count(&logged.push.rows)).sum();
@@ -148,7 +148,7 @@ pub(crate) async fn serve(
                 Body::ControlRejected(Reject::Malformed { reason: refused.to_string() })
             }
         };
-        envelope.header(body).encode(&mut reply_buffer).map_err(|e| malformed(e.to_string()))?;
+        envelope.header(body).encode(&mut reply_buffer).map_err(SessionError::malformed)?;
         sender.send(&reply_buffer, []).await?;
         if is_last {
             let _ = sender.finish();
@@ -166,22 +166,20 @@ async fn read_entry_payload(
     pool: &Pool,
 ) -> Result<Gradient, SessionError> {
     if let Some(push) = entry.encoded_push_mut() {
-        handle.push_reader.shape.check_push(push).map_err(SessionError::Rejected)?;
+        handle.push_reader.shape.check_push(push)?;
         let decoded = handle.push_reader.read(receiver, pool, push).await?;
-        return decoded.map_err(|e| malformed(e.to_string()));
+        return decoded.map_err(SessionError::malformed);
     }
     let state = entry.state().part.min(STATE_BYTES_MAX).div_ceil(4);
     let (found, floats_max) = (entry.payload_bytes() / 4, handle.floats_max() + state);
     if found > floats_max {
-        return Err(malformed(format!("received {found} floats, but the shard has at most {floats_max}")));
+        return Err(SessionError::malformed(format!(
+            "received {found} floats, but the shard has at most {floats_max}"
+        )));
     }
     let mut floats = pool.take(found as usize);
     if !floats.is_empty() {
         receiver.payload(cast_slice_mut(&mut floats)).await?;
     }
     Ok(floats.into())
-}
-
-fn malformed(reason: String) -> SessionError {
-    SessionError::Rejected(Reject::Malformed { reason })
 }
