@@ -67,13 +67,10 @@ pub(crate) async fn serve(
     sender.set_priority(Priority::High);
     tokio::spawn(write_messages(sender, queue, control.flush_guard.lock().clone()));
     let peer = connection.peer();
-    send_input(
-        &control.inputs,
-        CoordinatorInput::Attach { session, outgoing, connection: connection.clone() },
-    )
-    .await;
+    let attach = CoordinatorInput::Attach { session, outgoing, connection: connection.clone() };
+    send_input(&control.inputs, attach).await;
     let mut reader =
-        ControlReader { control, session, peer, connection, receiver, header: AlignedVec::new() };
+        ControlReader { control: &control, session, peer, connection, receiver, header: AlignedVec::new() };
     let result = reader.run(first).await;
     let why = match &result {
         Ok(()) => "it closed its control stream".to_owned(),
@@ -81,28 +78,20 @@ pub(crate) async fn serve(
     };
     if let Err(SessionError::Rejected(reason)) = &result {
         let body = Body::ControlRejected(reason.clone());
-        send_input(&reader.control.inputs, CoordinatorInput::Send { session, body }).await;
+        send_input(&control.inputs, CoordinatorInput::Send { session, body }).await;
     }
     if result.as_ref().is_err_and(SessionError::is_withdrawal) {
-        send_input(
-            &reader.control.inputs,
-            CoordinatorInput::Event(Event::WorkerWithdrew { session, reason: why.clone() }),
-        )
-        .await;
+        send_input(&control.inputs, Event::WorkerWithdrew { session, reason: why.clone() }).await;
     }
     let is_timeout = result.as_ref().is_err_and(SessionError::is_idle_timeout);
-    send_input(
-        &reader.control.inputs,
-        CoordinatorInput::Event(Event::SessionLost { session, reason: why, is_timeout }),
-    )
-    .await;
+    send_input(&control.inputs, Event::SessionLost { session, reason: why, is_timeout }).await;
     result
 }
 
 /// Reads and validates the messages on a control stream, and forwards them to the coordinator.
-struct ControlReader {
+struct ControlReader<'a> {
     /// The state that all control sessions share.
-    control: Arc<ControlContext>,
+    control: &'a ControlContext,
     session: SessionId,
     /// The role in the peer's certificate.
     peer: Role,
@@ -112,7 +101,7 @@ struct ControlReader {
     header: AlignedVec<16>,
 }
 
-impl ControlReader {
+impl ControlReader<'_> {
     async fn run(&mut self, first: Header) -> Result<(), SessionError> {
         self.handle_message(first.body).await?;
         let limit =
@@ -126,7 +115,7 @@ impl ControlReader {
 
     /// Handles a message, if the peer's certificate allows it.
     async fn handle_message(&mut self, body: Body) -> Result<(), SessionError> {
-        let session = self.session;
+        let (session, inputs) = (self.session, &self.control.inputs);
         if self.control.plan.study.is_some() {
             check_site(self.peer, &body)?;
         }
@@ -145,17 +134,17 @@ impl ControlReader {
             (Body::Heartbeat { step, local_steps, traffic, profile, overruns }, Role::Worker(_)) => {
                 self.forward_profiles(vec![*profile]).await?;
                 if !overruns.is_empty() {
-                    send_input(&self.control.inputs, CoordinatorInput::Overruns(overruns)).await;
+                    send_input(inputs, CoordinatorInput::Overruns(overruns)).await;
                 }
                 Event::Heartbeat { session, step, local_steps, traffic }
             }
             (Body::Metrics { step, metrics }, Role::Worker(_)) => Event::Metrics { session, step, metrics },
             (Body::ReadTraffic, Role::Observer) => {
-                send_input(&self.control.inputs, CoordinatorInput::ReadTraffic).await;
+                send_input(inputs, CoordinatorInput::ReadTraffic).await;
                 return Ok(());
             }
             (Body::TrafficRead(meter), Role::Server(_)) => {
-                send_input(&self.control.inputs, CoordinatorInput::TrafficRead { session, meter }).await;
+                send_input(inputs, CoordinatorInput::TrafficRead { session, meter }).await;
                 return Ok(());
             }
             (Body::Exited { worker, process, exit_status: exit_reason }, Role::Observer) => {
@@ -163,8 +152,7 @@ impl ControlReader {
             }
             (Body::Ask { number, question }, Role::Worker(worker)) => {
                 if let ControlRequest::Reached(milestone) = &question {
-                    send_input(&self.control.inputs, CoordinatorInput::Milestone(worker, milestone.clone()))
-                        .await;
+                    send_input(inputs, CoordinatorInput::Milestone(worker, milestone.clone())).await;
                 }
                 Event::WorkerRequest { session, number, question }
             }
@@ -183,15 +171,30 @@ impl ControlReader {
             (Body::Observe, Role::Observer) => Event::ObserverJoined { session },
             (Body::Watch, Role::Observer | Role::Viewer(_)) => Event::WatcherJoined { session },
             (Body::WatchProfiles, Role::Observer | Role::Viewer(_)) => {
-                send_input(&self.control.inputs, CoordinatorInput::SubscribeProfiles(session)).await;
+                send_input(inputs, CoordinatorInput::SubscribeProfiles(session)).await;
                 Event::WatcherJoined { session }
             }
             (Body::Profiles(profiles), Role::Server(_)) => return self.forward_profiles(profiles).await,
             (Body::JoinServer { address, port, copies }, Role::Server(server)) => {
-                return self.handle_server_join(server, address, port, &copies).await;
+                let copies: Result<Vec<ReplicaInfo>, _> =
+                    copies.iter().map(|copy| serde_json::from_str(copy)).collect();
+                let copies = copies.map_err(|error| {
+                    SessionError::malformed(format!("invalid description of a shard copy: {error}"))
+                })?;
+                let observed_address = std::net::SocketAddr::new(self.connection.remote_address().ip(), port);
+                let address = address.unwrap_or_else(|| observed_address.to_string());
+                Event::ServerJoined { session, server, address, copies }
             }
             (Body::Report { shard, report }, Role::Server(server)) => {
-                return self.handle_report(server, shard, report).await;
+                self.check_primary(server, shard)?;
+                if let Report::Final { payload_bytes, .. } = report {
+                    self.receive_result(shard, payload_bytes).await?;
+                    let (values, tables) = (Vec::new(), Tables::default());
+                    send_input(inputs, CoordinatorInput::FinalParameters { shard, report, values, tables })
+                        .await;
+                    return Ok(());
+                }
+                Event::Report { shard, report }
             }
             (Body::TableBlock { shard, table, block }, Role::Server(server)) => {
                 self.check_primary(server, shard)?;
@@ -209,7 +212,7 @@ impl ControlReader {
             (Body::ShutDown, Role::Server(server)) => Event::ServerShutDown { session, server },
             (body, peer) => return Err(SessionError::Rejected(forbidden(peer, &body))),
         };
-        send_input(&self.control.inputs, CoordinatorInput::Event(event)).await;
+        send_input(inputs, event).await;
         Ok(())
     }
 
@@ -230,29 +233,6 @@ impl ControlReader {
         Ok(())
     }
 
-    async fn handle_server_join(
-        &self,
-        server: ServerId,
-        address: Option<String>,
-        port: u16,
-        copies: &[String],
-    ) -> Result<(), SessionError> {
-        let session = self.session;
-        let copies: Result<Vec<ReplicaInfo>, _> =
-            copies.iter().map(|copy| serde_json::from_str(copy)).collect();
-        let copies = copies.map_err(|error| {
-            SessionError::malformed(format!("invalid description of a shard copy: {error}"))
-        })?;
-        let observed_address = std::net::SocketAddr::new(self.connection.remote_address().ip(), port);
-        let address = address.unwrap_or_else(|| observed_address.to_string());
-        send_input(
-            &self.control.inputs,
-            CoordinatorInput::Event(Event::ServerJoined { session, server, address, copies }),
-        )
-        .await;
-        Ok(())
-    }
-
     fn check_primary(&self, server: ServerId, shard: ShardId) -> Result<(), SessionError> {
         let plan = &self.control.plan;
         let primary = match self.control.placement.get() {
@@ -265,31 +245,8 @@ impl ControlReader {
         Ok(())
     }
 
-    async fn handle_report(
-        &mut self,
-        server: ServerId,
-        shard: ShardId,
-        report: Report,
-    ) -> Result<(), SessionError> {
-        self.check_primary(server, shard)?;
-        let input = match report {
-            Report::Final { payload_bytes, .. } => {
-                self.receive_result(shard, payload_bytes).await?;
-                CoordinatorInput::FinalParameters {
-                    shard,
-                    report,
-                    values: Vec::new(),
-                    tables: Tables::default(),
-                }
-            }
-            report => CoordinatorInput::Event(Event::Report { shard, report }),
-        };
-        send_input(&self.control.inputs, input).await;
-        Ok(())
-    }
-
     async fn receive_result(&mut self, shard: ShardId, payload_bytes: u64) -> Result<(), SessionError> {
-        let ControlContext { final_model, inputs, .. } = &*self.control;
+        let ControlContext { final_model, inputs, .. } = self.control;
         let slices = final_model.slices_of(shard);
         let expected = slices.iter().map(|slice| 4 * slice.len).sum();
         if payload_bytes != expected {
@@ -302,7 +259,7 @@ impl ControlReader {
                 final_model
                     .add(ModelPiece { variable: slice.variable, start: slice.start + done, values })
                     .await;
-                send_input(inputs, CoordinatorInput::Event(Event::ResultArriving)).await;
+                send_input(inputs, Event::ResultArriving).await;
             }
         }
         Ok(())

@@ -67,6 +67,12 @@ pub(crate) enum CoordinatorInput {
     LocalShard { shard: ShardId, handle: ShardHandle },
 }
 
+impl From<Event> for CoordinatorInput {
+    fn from(event: Event) -> Self {
+        Self::Event(event)
+    }
+}
+
 /// How a lineage of the run ended.
 #[derive(Debug)]
 pub(crate) enum LineageEnd {
@@ -93,7 +99,8 @@ pub(crate) struct PlacedShards {
 pub(crate) type SharedPlacement = Arc<OnceLock<Vec<Replicas>>>;
 
 /// Sends a message to the coordinator's thread from an async task, and waits while the channel is full.
-pub(crate) async fn send_input(inputs: &Sender<CoordinatorInput>, mut input: CoordinatorInput) {
+pub(crate) async fn send_input(inputs: &Sender<CoordinatorInput>, input: impl Into<CoordinatorInput>) {
+    let mut input = input.into();
     loop {
         match inputs.try_send(input) {
             Ok(()) | Err(TrySendError::Disconnected(_)) => return,

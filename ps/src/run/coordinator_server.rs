@@ -240,7 +240,7 @@ async fn run_lineage(
     )
     .or_exit(Exit::System)?;
     for event in study.as_mut().map(StudyLink::initial_events).into_iter().flatten() {
-        send_input(&inputs, CoordinatorInput::Event(event)).await;
+        send_input(&inputs, event).await;
     }
     let (flush_guard, mut all_written) = mpsc::channel(1);
     let control = Arc::new(ControlContext {
@@ -284,7 +284,7 @@ async fn run_lineage(
     let copies = process.local_shards.replicas();
     let join_request = || {
         let (session, address, copies) = (SessionId(0), options.advertise.clone(), copies.clone());
-        CoordinatorInput::Event(Event::ServerJoined { session, server: ServerId(0), address, copies })
+        Event::ServerJoined { session, server: ServerId(0), address, copies }
     };
     if !is_placement_static {
         send_input(&inputs, join_request()).await;
@@ -298,7 +298,7 @@ async fn run_lineage(
                 let PlacedShards { placement, initial_state, addresses } = placed;
                 let (initial_state, checkpoint_writer) = (&initial_state, &checkpoint_writer);
                 let setup = LineageSetup { plan, envelope, placement, initial_state, store, checkpoint_writer };
-                let report = async || send_input(&inputs, CoordinatorInput::Event(Event::ServerLoading)).await;
+                let report = async || send_input(&inputs, Event::ServerLoading).await;
                 let load = || process.local_shards.start(&setup, &report_shard);
                 let served = while_loading(process.endpoint, plan, report, load)?;
                 // Make the shards reachable first, because workers connect to them as soon as the coordinator
@@ -317,7 +317,7 @@ async fn run_lineage(
             () = &mut process.interrupted, if !process.is_interrupted => {
                 process.is_interrupted = true;
                 let reason = "server 0 was interrupted".into();
-                send_input(&inputs, CoordinatorInput::Event(Event::ShutDown { reason })).await;
+                send_input(&inputs, Event::ShutDown { reason }).await;
             }
             incoming = process.endpoint.accept() => match incoming {
                 Some(incoming) => {
@@ -325,7 +325,7 @@ async fn run_lineage(
                 }
                 None => break LineageEnd::Stop(StopReason::failed("the socket of server 0 was closed")),
             },
-            event = StudyLink::next_event(study) => send_input(&inputs, CoordinatorInput::Event(event)).await,
+            event = StudyLink::next_event(study) => send_input(&inputs, event).await,
             _ = meter_interval.tick() => send_input(&inputs, meter_report(&shared.meters)).await,
         }
     };
