@@ -13,6 +13,7 @@ use windlass_ps_core::SessionId;
 use windlass_transport::{Connection, FrameReceiver, FrameSender, Incoming, Pool, Role};
 
 use crate::checkpoint::relay;
+use crate::connections::error::SessionError;
 use crate::connections::flow_control::ConnectionTable;
 use crate::connections::meter::Meters;
 use crate::connections::node_sums::SumTasks;
@@ -55,9 +56,13 @@ pub(crate) struct ConnectionContext {
 }
 
 impl ConnectionContext {
-    /// The shards that this server is the primary of.
-    pub(crate) fn shards(&self) -> &[(ShardId, ShardHandle)] {
-        self.served.get().map(|served| served.shards.as_slice()).unwrap_or_default()
+    /// Returns a shard, provided that this server is its primary.
+    pub(crate) fn shard(&self, shard: ShardId) -> Option<&ShardHandle> {
+        self.served.get()?.shards.iter().find(|(id, _)| *id == shard).map(|(_, handle)| handle)
+    }
+
+    fn new_session(&self) -> SessionId {
+        SessionId(self.next_session_id.fetch_add(1, Ordering::Relaxed))
     }
 
     /// Waits, up to a timeout, for observers to fetch the snapshots retained for them. This is needed because
@@ -135,69 +140,41 @@ async fn serve_stream(
         }
     };
     let lobby = shared.control.as_ref().and_then(|control| control.lobby.clone());
+    let log_end = |result: Result<(), SessionError>| {
+        if let Err(error) = result {
+            tracing::debug!(%peer, %error, "a session has ended");
+        }
+    };
     let reason = match first {
         Err(error) => Reject::Malformed { reason: error.to_string() },
         Ok(Header { body, .. }) if !may_open(peer, &body, shared.sums.is_some()) => forbidden(peer, &body),
-        Ok(Header { run, lineage, membership, worker, incarnation, body: Body::Open { shard }, .. }) => {
-            match shared.shards().iter().find(|(id, _)| *id == shard) {
-                Some((_, handle)) => {
-                    let envelope = Envelope { run, lineage, membership, worker, incarnation };
-                    let session = SessionId(shared.next_session_id.fetch_add(1, Ordering::Relaxed));
-                    let (handle, pool) = (handle.clone(), Arc::clone(&shared.pool));
-                    let _observer_guard = match peer {
-                        Role::Observer => Some(shared.observer_lock.read().await),
-                        _ => None,
-                    };
-                    if let Err(error) = shard_stream::serve(
-                        session,
-                        envelope,
-                        connection,
-                        stream,
-                        handle,
-                        pool,
-                        lobby.is_some(),
-                    )
-                    .await
-                    {
-                        tracing::debug!(%peer, %error, "a session has ended");
-                    }
-                    return;
-                }
-                None => Reject::UnknownShard { shard },
-            }
+        Ok(header @ Header { body: Body::Open { shard }, .. }) if let Some(handle) = shared.shard(shard) => {
+            let (session, handle, pool) = (shared.new_session(), handle.clone(), Arc::clone(&shared.pool));
+            let _observer_guard = match peer {
+                Role::Observer => Some(shared.observer_lock.read().await),
+                _ => None,
+            };
+            let (envelope, is_secure) = (header.envelope(), lobby.is_some());
+            return log_end(
+                shard_stream::serve(session, envelope, connection, stream, handle, pool, is_secure).await,
+            );
         }
-        Ok(header @ Header { body: Body::OpenCalls { shard }, .. }) => {
-            match shared.shards().iter().find(|(id, _)| *id == shard) {
-                Some((_, handle)) => {
-                    let session = SessionId(shared.next_session_id.fetch_add(1, Ordering::Relaxed));
-                    let shards = shared.served.get().map_or(0, |served| served.placement.len() as u32);
-                    let handle = (handle.clone(), shards);
-                    if let Err(error) = call_stream::serve(
-                        session,
-                        header.envelope(),
-                        (connection, shared.is_study, Arc::clone(&shared.meters)),
-                        stream,
-                        handle,
-                    )
-                    .await
-                    {
-                        tracing::debug!(%peer, %error, "a session has ended");
-                    }
-                    return;
-                }
-                None => Reject::UnknownShard { shard },
-            }
+        Ok(header @ Header { body: Body::OpenCalls { shard }, .. })
+            if let Some(handle) = shared.shard(shard) =>
+        {
+            let shards = shared.served.get().map_or(0, |served| served.placement.len() as u32);
+            let (session, handle) = (shared.new_session(), (handle.clone(), shards));
+            let context = (connection, shared.is_study, Arc::clone(&shared.meters));
+            return log_end(call_stream::serve(session, header.envelope(), context, stream, handle).await);
+        }
+        Ok(Header { body: Body::Open { shard } | Body::OpenCalls { shard }, .. }) => {
+            Reject::UnknownShard { shard }
         }
         Ok(ref header @ Header { body: Body::OpenSums { shard, group, ref address }, .. })
             if let Some(sums) = &shared.sums =>
         {
-            let session = SessionId(shared.next_session_id.fetch_add(1, Ordering::Relaxed));
-            if let Err(error) =
-                sums.serve(session, (peer, header.envelope()), (shard, group), address, stream).await
-            {
-                tracing::debug!(%peer, %error, "a session has ended");
-            }
-            return;
+            let (session, from) = (shared.new_session(), (peer, header.envelope()));
+            return log_end(sums.serve(session, from, (shard, group), address, stream).await);
         }
         Ok(Header { body: ref body @ Body::OpenSecureSum { step, sequence }, .. }) => match (peer, lobby) {
             (Role::Worker(site), Some(lobby)) => {
@@ -230,9 +207,9 @@ async fn serve_stream(
                 return relay::serve(Arc::clone(&control.store), stream, timeout);
             }
             Some(control) => {
-                let control = Arc::clone(control);
+                let (session, control) = (shared.new_session(), Arc::clone(control));
                 drop(shared);
-                if let Err(error) = control::serve(control, connection, stream, header).await {
+                if let Err(error) = control::serve(session, control, connection, stream, header).await {
                     tracing::debug!(%peer, %error, "a control session has ended");
                 }
                 return;

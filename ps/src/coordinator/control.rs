@@ -1,7 +1,6 @@
 //! Serves the control stream of one worker, server or observer.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytemuck::cast_slice_mut;
 use crossbeam::channel::Sender;
@@ -45,7 +44,6 @@ pub(crate) struct ControlContext {
     /// A guard that each control stream holds a clone of until it has finished writing. It is taken when the
     /// run ends.
     pub(crate) flush_guard: Mutex<Option<mpsc::Sender<()>>>,
-    pub(crate) next_session_id: Arc<AtomicU64>,
     /// The primary and standby server of each shard, once they have been saved.
     pub(crate) placement: SharedPlacement,
     pub(crate) final_model: Arc<FinalModel>,
@@ -57,12 +55,12 @@ pub(crate) struct ControlContext {
 
 /// Serves a control stream until it ends. `first` is its first frame, which has been read.
 pub(crate) async fn serve(
+    session: SessionId,
     control: Arc<ControlContext>,
     connection: Connection,
     (sender, receiver): (FrameSender, FrameReceiver),
     first: Header,
 ) -> Result<(), SessionError> {
-    let session = SessionId(control.next_session_id.fetch_add(1, Ordering::Relaxed));
     let (outgoing, queue) = mpsc::channel(QUEUED_OUTGOING_MAX);
     sender.set_priority(Priority::High);
     tokio::spawn(write_messages(sender, queue, control.flush_guard.lock().clone()));

@@ -247,7 +247,6 @@ async fn run_lineage(
         plan: plan.clone(),
         inputs: inputs.clone(),
         flush_guard: Mutex::new(Some(flush_guard)),
-        next_session_id: Arc::clone(&process.next_session_id),
         placement,
         final_model,
         store: Arc::clone(store),

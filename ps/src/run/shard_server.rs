@@ -299,7 +299,7 @@ async fn run_lineage(
                 }
                 Ok(Header { body: Body::Command { shard, command }, .. }) => {
                     idle_timer.as_mut().reset(Instant::now() + idle_timeout);
-                    if let Some((_, link)) = shared.shards().iter().find(|(id, _)| *id == shard) {
+                    if let Some(link) = shared.shard(shard) {
                         link.send_command(command);
                     }
                 }
