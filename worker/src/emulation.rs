@@ -13,7 +13,7 @@ use windlass_common::ids::{Step, WorkerId};
 use windlass_common::plan::{Heterogeneity, Plan};
 use windlass_common::records::StepTimeOverruns;
 
-use crate::client::Timeline;
+use crate::client::{BlockingClient, Next, Timeline};
 
 /// Emulates a worker's speed by padding each step to a sampled duration.
 #[derive(Debug)]
@@ -93,6 +93,12 @@ impl Emulation {
             step: first.0,
             ..Self::none()
         }
+    }
+
+    /// Creates the emulation for a built-in training loop whose first pull has returned `first`.
+    pub(crate) fn of_worker(client: &BlockingClient, first: Next) -> Self {
+        let step = if let Next::Step(step) = first { step } else { Step(0) };
+        Self::new(client.plan(), client.worker(), step).reporting_to(client.timeline())
     }
 
     /// Creates an emulation that measures steps but never pads them.

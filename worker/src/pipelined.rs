@@ -7,7 +7,6 @@
 
 use std::time::{Duration, Instant};
 
-use windlass_common::ids::Step;
 use windlass_common::wire::WorkerReport;
 use windlass_process::Failure;
 
@@ -38,8 +37,7 @@ pub(crate) fn train(
     let (mut waiting, mut holding) = (Duration::ZERO, Duration::ZERO);
     let incoming = client.pipeline_state().map_err(client_failure)?.incoming_buffer;
     let mut next = client.pull(&mut buffers[incoming]).map_err(client_failure)?;
-    let first = if let Next::Step(step) = next { step } else { Step(0) };
-    let mut emulation = Emulation::new(client.plan(), client.worker(), first).reporting_to(client.timeline());
+    let mut emulation = Emulation::of_worker(client, next);
     let mut computed: Option<PendingGradient> = None;
     let mut thrown_away = 0_u64;
     let started = Instant::now();

@@ -5,7 +5,7 @@
 //! shared order, and `RowPenalty` adds L2 regularization.
 
 use std::collections::HashMap;
-use std::path::PathBuf;
+use std::path::Path;
 use std::time::Instant;
 
 use anyhow::Context;
@@ -23,24 +23,22 @@ use crate::models::MatrixFactorization as Mf;
 use crate::progress::Progress;
 use crate::training::{check_loss, client_failure};
 
-/// Trains until the run is complete. `path` overrides the plan's data path on this node.
+/// Trains until the run is complete. `path` is the location of the data on this node.
 pub(crate) fn train(
     client: &mut BlockingClient,
     schema: &RatingSchema,
-    path: Option<PathBuf>,
+    path: &Path,
 ) -> Result<WorkerReport, Failure> {
     let plan = client.plan().clone();
     let model = Mf::of_plan(&plan).or_exit(Exit::Input)?;
-    let path = path.unwrap_or_else(|| PathBuf::from(&plan.data.path));
     let data =
-        RatingData::load(&plan, schema, &path).context("could not load the data").or_exit(Exit::Input)?;
+        RatingData::load(&plan, schema, path).context("could not load the data").or_exit(Exit::Input)?;
     let [user_penalty, item_penalty] =
         [&data.train.users, &data.train.items].map(|ids| RowPenalty::new(schema.row_penalty, ids));
     let mut batches = RatingBatches::new(&plan, data.train)?;
     let (mut bias, mut progress) = (client.values(), Progress::new(client.worker()));
     let mut next = client.pull(&mut bias).map_err(client_failure)?;
-    let first = if let Next::Step(step) = next { step } else { Step(0) };
-    let mut emulation = Emulation::new(&plan, client.worker(), first).reporting_to(client.timeline());
+    let mut emulation = Emulation::of_worker(client, next);
     let started = Instant::now();
     while let Next::Step(step) = next {
         let Ratings { users, items, values } = batches.batch_for_step(step, client.assigned())?;

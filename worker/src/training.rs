@@ -133,20 +133,20 @@ fn run_worker(
     let joined = BlockingClient::join_with_moments(options.join, Some(describe), interrupted);
     let mut client = joined.map_err(client_failure)?;
     let trained = task(client.plan()).or_exit(Exit::Input).and_then(|task| {
+        let path = options.data.unwrap_or_else(|| PathBuf::from(&client.plan().data.path));
         let model = match task {
             TrainingTask::Classifier(model) => model,
-            TrainingTask::Hashed => return hashed::train(&mut client, options.data),
-            TrainingTask::Recommender(schema) => {
-                return recommender::train(&mut client, &schema, options.data);
-            }
+            TrainingTask::Hashed => return hashed::train(&mut client, &path),
+            TrainingTask::Recommender(schema) => return recommender::train(&mut client, &schema, &path),
         };
-        let path = options.data.unwrap_or_else(|| PathBuf::from(&client.plan().data.path));
         let plan = site.local_plan(client.plan(), &path).or_exit(Exit::Input)?;
         if client.validates_only() {
             return validate_only(&mut client, model, &plan, &path, site.rows_min);
         }
-        let prepared = prepare(model, &plan, client.worker(), (&path, preload), site.rows_min)?;
-        run_training_loop(&mut client, prepared)
+        let data = load_checked(&*model, &plan, &path, preload)?;
+        let validator = plan.study.map(|_| Validator::new(&plan, data.test.clone(), site.rows_min));
+        let data = data::partition_for_worker(&plan, data, client.worker()).or_exit(Exit::Input)?;
+        run_training_loop(&mut client, model, data, validator)
     });
     match trained.and_then(|report| finish(&mut client).map(|()| report).map_err(client_failure)) {
         Ok(report) => client.leave(report).map_err(client_failure),
@@ -195,9 +195,13 @@ fn is_elastic(plan: &Plan) -> bool {
     matches!(plan.cluster.membership, Membership::Elastic { .. })
 }
 
-/// Runs the training loop that matches the plan's mode.
-fn run_training_loop(client: &mut BlockingClient, prepared: TrainingInputs) -> Result<WorkerReport, Failure> {
-    let TrainingInputs { model, data, validator } = prepared;
+/// Runs the training loop that matches the plan's mode. There is a `validator` if this worker is a site in a study.
+fn run_training_loop(
+    client: &mut BlockingClient,
+    model: Box<dyn Model>,
+    data: PartitionedDataset,
+    validator: Option<Validator>,
+) -> Result<WorkerReport, Failure> {
     match client.plan().mode.local().copied() {
         Some(work) => {
             let clients = DenseClients { model, data, training: LocalTraining::default() };
@@ -207,7 +211,7 @@ fn run_training_loop(client: &mut BlockingClient, prepared: TrainingInputs) -> R
             }
         }
         None if client.plan().mode.in_flight() > 1 => {
-            let batches = BatchLoader::new(&client.plan().clone(), client, &data)?;
+            let batches = BatchLoader::new(client, &data)?;
             pipelined::train(client, model, batches)
         }
         None => run_steps(client, model, &data),
@@ -220,15 +224,13 @@ fn run_steps(
     mut model: Box<dyn Model>,
     data: &PartitionedDataset,
 ) -> Result<WorkerReport, Failure> {
-    let plan = client.plan().clone();
-    let mut batches = BatchLoader::new(&plan, client, data)?;
+    let mut batches = BatchLoader::new(client, data)?;
     let mut parameters = client.values();
-    let mut overlap = OverlapState::new(&plan, parameters.len());
+    let mut overlap = OverlapState::new(client.plan(), parameters.len());
     let mut progress = Progress::new(client.worker());
     let mut next = client.pull(&mut parameters).map_err(client_failure)?;
     let mut incoming = None;
-    let first = if let Next::Step(step) = next { step } else { Step(0) };
-    let mut emulation = Emulation::new(&plan, client.worker(), first).reporting_to(client.timeline());
+    let mut emulation = Emulation::of_worker(client, next);
     let started = Instant::now();
     while let Next::Step(step) = next {
         let timer = emulation.begin();
@@ -286,7 +288,8 @@ pub(crate) struct BatchLoader<'a> {
 }
 
 impl<'a> BatchLoader<'a> {
-    fn new(plan: &Plan, client: &BlockingClient, data: &'a PartitionedDataset) -> Result<Self, Failure> {
+    fn new(client: &BlockingClient, data: &'a PartitionedDataset) -> Result<Self, Failure> {
+        let plan = client.plan();
         let (seed, worker, assigned) = (plan.seed, client.worker(), Arc::clone(client.assigned()));
         let stream = ExampleStream::new(seed, worker, data.union(&assigned)).or_exit(Exit::Input)?;
         let batch_size = plan.training.batch as usize;
@@ -343,22 +346,13 @@ pub(crate) fn microseconds(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// The model and partitioned data that a training loop needs, already checked against the plan.
-struct TrainingInputs {
-    model: Box<dyn Model>,
-    data: PartitionedDataset,
-    /// Evaluates models on held-out examples, if this worker is a site in a study.
-    validator: Option<Validator>,
-}
-
-/// Loads the data, checks the data and the model against the plan, and partitions the data for this worker.
-fn prepare(
-    model: Box<dyn Model>,
+/// Loads the data, and checks the data and the model against the plan.
+fn load_checked(
+    model: &dyn Model,
     plan: &Plan,
-    worker: WorkerId,
-    (path, preload): (&Path, Option<Preload>),
-    rows_min: u64,
-) -> Result<TrainingInputs, Failure> {
+    path: &Path,
+    preload: Option<Preload>,
+) -> Result<data::Data, Failure> {
     if model.variables() != plan.model.variables {
         let reason =
             anyhow!("the variables of this program's model {} do not match the plan", plan.model.name);
@@ -381,9 +375,7 @@ fn prepare(
     for warning in data.train.warnings().iter().chain(data.test.warnings()) {
         tracing::warn!("{warning}");
     }
-    let validator = plan.study.map(|_| Validator::new(plan, data.test.clone(), rows_min));
-    let data = data::partition_for_worker(plan, data, worker).or_exit(Exit::Input)?;
-    Ok(TrainingInputs { model, data, validator })
+    Ok(data)
 }
 
 pub(crate) fn client_failure(error: ClientError) -> Failure {

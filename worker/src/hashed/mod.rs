@@ -6,7 +6,7 @@
 mod clients;
 mod evaluation;
 
-use std::path::PathBuf;
+use std::path::Path;
 use std::time::Instant;
 
 use windlass_common::exit::Exit;
@@ -38,12 +38,11 @@ fn has_part_per_worker(plan: &Plan) -> bool {
         && plan.clients.partition == Partition::Iid
 }
 
-/// Trains until the run is complete. `path` overrides the plan's data path on this node.
-pub(crate) fn train(client: &mut BlockingClient, path: Option<PathBuf>) -> Result<WorkerReport, Failure> {
+/// Trains until the run is complete. `path` is the location of the data on this node.
+pub(crate) fn train(client: &mut BlockingClient, path: &Path) -> Result<WorkerReport, Failure> {
     let plan = client.plan().clone();
     let model = HashedModel::of_plan(&plan).or_exit(Exit::Input)?;
-    let path = path.unwrap_or_else(|| PathBuf::from(&plan.data.path));
-    let examples = &TrainingExamples::open(&plan, &path).or_exit(Exit::Input)?;
+    let examples = &TrainingExamples::open(&plan, path).or_exit(Exit::Input)?;
     match plan.mode.local() {
         Some(&work) => federated::train(client, HashedClients::new(&plan, model, examples), work),
         None => run_steps(client, &plan, &model, examples),
@@ -59,8 +58,7 @@ fn run_steps(
     let (mut bias, mut progress) = (client.values(), Progress::new(client.worker()));
     let mut loader = BatchLoader::new(plan, model, examples);
     let mut next = client.pull(&mut bias).map_err(client_failure)?;
-    let first = if let Next::Step(step) = next { step } else { Step(0) };
-    let mut emulation = Emulation::new(plan, client.worker(), first).reporting_to(client.timeline());
+    let mut emulation = Emulation::of_worker(client, next);
     let started = Instant::now();
     while let Next::Step(step) = next {
         let parts = own_parts(client, plan)?;
