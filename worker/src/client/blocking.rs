@@ -254,7 +254,7 @@ impl BlockingClient {
 
     /// See [`Client::has_new_clients`].
     pub fn has_new_clients(&self) -> bool {
-        matches!(&self.slot, ClientSlot::Foreground(inner) if inner.client.has_new_clients())
+        self.foreground().is_some_and(Client::has_new_clients)
     }
 
     /// Describes the work done on one batch, for a push. See [`Client::batch`].
@@ -325,10 +325,7 @@ impl BlockingClient {
 
     /// Like [`Client::accepts_product`], but returns false during a background exchange.
     pub(crate) fn accepts_product(&self, variable: Range<usize>, terms: usize, columns: usize) -> bool {
-        match &self.slot {
-            ClientSlot::Foreground(inner) => inner.client.accepts_product(variable, terms, columns),
-            ClientSlot::Background(_) | ClientSlot::Empty => false,
-        }
+        self.foreground().is_some_and(|client| client.accepts_product(variable, terms, columns))
     }
 
     /// Encodes a variable's gradient in factored form. See [`Client::encode_product`].
@@ -431,8 +428,7 @@ impl BlockingClient {
     /// # Errors
     /// See [`Client::drop_out`].
     pub fn drop_out(&mut self, client: ClientId) -> Result<(), ClientError> {
-        let inner = reclaim_client(&mut self.slot, &self.driver)?;
-        self.driver.drive(inner.client.drop_out(client))
+        self.drive(|inner| inner.drop_out(client))
     }
 
     /// The blocking version of [`Client::drop_non_finite`].
@@ -440,34 +436,27 @@ impl BlockingClient {
     /// # Errors
     /// See [`Client::drop_non_finite`].
     pub fn drop_non_finite(&mut self, client: ClientId) -> Result<(), ClientError> {
-        let inner = reclaim_client(&mut self.slot, &self.driver)?;
-        self.driver.drive(inner.client.drop_non_finite(client))
+        self.drive(|inner| inner.drop_non_finite(client))
     }
 
     /// Like [`Client::validates_only`], but returns false during a background exchange.
     pub fn validates_only(&self) -> bool {
-        matches!(&self.slot, ClientSlot::Foreground(inner) if inner.client.validates_only())
+        self.foreground().is_some_and(Client::validates_only)
     }
 
     /// Like [`Client::is_disconnected`], but returns false during a background exchange.
     pub fn is_disconnected(&self) -> bool {
-        matches!(&self.slot, ClientSlot::Foreground(inner) if inner.client.is_disconnected())
+        self.foreground().is_some_and(Client::is_disconnected)
     }
 
     /// Like [`Client::applied_rounds`], but returns `None` during a background exchange.
     pub fn applied_rounds(&self) -> Option<u64> {
-        match &self.slot {
-            ClientSlot::Foreground(inner) => inner.client.applied_rounds(),
-            ClientSlot::Background(_) | ClientSlot::Empty => None,
-        }
+        self.foreground()?.applied_rounds()
     }
 
     /// Like [`Client::model_round`], but returns `None` during a background exchange.
     pub fn model_round(&self) -> Option<u64> {
-        match &self.slot {
-            ClientSlot::Foreground(inner) => inner.client.model_round(),
-            ClientSlot::Background(_) | ClientSlot::Empty => None,
-        }
+        self.foreground()?.model_round()
     }
 
     /// The blocking version of [`Client::report_validation`].
@@ -485,10 +474,7 @@ impl BlockingClient {
 
     /// Like [`Client::local_steps`], but returns `None` during a background exchange.
     pub fn local_steps(&self) -> Option<Arc<AtomicU64>> {
-        match &self.slot {
-            ClientSlot::Foreground(inner) => Some(inner.client.local_steps()),
-            ClientSlot::Background(_) | ClientSlot::Empty => None,
-        }
+        self.foreground().map(Client::local_steps)
     }
 
     /// This worker's profiling timeline, for programs that exchange on one thread while they compute on
@@ -502,8 +488,7 @@ impl BlockingClient {
     /// # Errors
     /// See [`Client::log`].
     pub fn log(&mut self, metrics: Vec<(String, f64)>) -> Result<(), ClientError> {
-        let inner = reclaim_client(&mut self.slot, &self.driver)?;
-        self.driver.drive(inner.client.log(metrics))
+        self.drive(|client| client.log(metrics))
     }
 
     /// The step under which [`log`](Self::log) would record metrics now.
@@ -511,7 +496,7 @@ impl BlockingClient {
     /// # Errors
     /// If an earlier call was interrupted, or the process has forked.
     pub fn completed_steps(&mut self) -> Result<u64, ClientError> {
-        Ok(reclaim_client(&mut self.slot, &self.driver)?.client.completed_steps().0)
+        Ok(self.client()?.completed_steps().0)
     }
 
     /// Like [`completed_steps`](Self::completed_steps), but returns `None` during a background exchange.
@@ -670,6 +655,15 @@ impl BlockingClient {
         done.result.map(|(next, _)| next)
     }
 
+    /// Runs a request on the calling thread until it completes, even after an interrupt.
+    fn drive<'a, T, F>(&'a mut self, request: impl FnOnce(&'a mut Client) -> F) -> Result<T, ClientError>
+    where
+        F: Future<Output = Result<T, ClientError>>,
+    {
+        let inner = reclaim_client(&mut self.slot, &self.driver)?;
+        self.driver.drive(request(&mut inner.client))
+    }
+
     /// Runs a request on the calling thread, until it completes or an interrupt ends it.
     fn drive_until_interrupted<'a, T, F>(
         &'a mut self,
@@ -696,6 +690,11 @@ impl BlockingClient {
             self.slot = ClientSlot::Background(self.driver.spawn(exchange(inner)));
         }
         Ok(())
+    }
+
+    /// Returns the underlying client, unless a background exchange owns it.
+    fn foreground(&self) -> Option<&Client> {
+        if let ClientSlot::Foreground(inner) = &self.slot { Some(&inner.client) } else { None }
     }
 
     /// Returns the underlying client, after waiting for any background exchange to finish.
@@ -743,9 +742,7 @@ fn reclaim_client<'a>(
     slot: &'a mut ClientSlot,
     driver: &IoDriver,
 ) -> Result<&'a mut InterruptibleClient, ClientError> {
-    if driver.is_forked() {
-        return Err(ClientError::Forked { process: driver.process_id });
-    }
+    driver.check_not_forked()?;
     if let ClientSlot::Background(exchange) = slot {
         *slot = driver.drive(exchange).map_or(ClientSlot::Empty, ClientSlot::Foreground);
         driver.set_background_active(false);

@@ -16,6 +16,8 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
+use super::error::ClientError;
+
 /// How long the owner may leave the runtime unattended before the I/O thread takes over. The I/O thread also
 /// checks at this interval, so responses to peers are delayed by at most twice this time. That is less than
 /// the 25 ms by which QUIC allows an acknowledgment to be delayed (RFC 9000, section 18.2).
@@ -31,7 +33,7 @@ pub(super) struct IoDriver {
     /// When the owner last returned from `drive`.
     last_driven_at: Mutex<Option<Instant>>,
     /// The ID of the process that started the I/O thread.
-    pub(super) process_id: u32,
+    process_id: u32,
 }
 
 /// The shared state that determines whether the owner or the I/O thread drives the runtime.
@@ -80,6 +82,11 @@ impl IoDriver {
     /// Whether this is a forked child process, in which the I/O thread does not exist.
     pub(super) fn is_forked(&self) -> bool {
         std::process::id() != self.process_id
+    }
+
+    /// Fails in a forked child process.
+    pub(super) fn check_not_forked(&self) -> Result<(), ClientError> {
+        if self.is_forked() { Err(ClientError::Forked { process: self.process_id }) } else { Ok(()) }
     }
 
     /// Runs a future to completion on this thread, which also runs the runtime's other tasks in the meantime.

@@ -64,8 +64,7 @@ impl BlockingClient {
     /// # Errors
     /// The same as for the async version.
     pub fn restore_residuals(&mut self, bytes: &[u8]) -> Result<(), ClientError> {
-        let inner = reclaim_client(&mut self.slot, &self.driver)?;
-        self.driver.drive(inner.client.restore_residuals(bytes))
+        self.drive(|client| client.restore_residuals(bytes))
     }
 
     /// The blocking version of [`Client::publish`](crate::client::Client::publish).
@@ -161,8 +160,7 @@ impl BlockingClient {
     /// # Errors
     /// The same as for the async version.
     pub fn report_step(&mut self, work: CallWork) -> Result<(), ClientError> {
-        let inner = reclaim_client(&mut self.slot, &self.driver)?;
-        self.driver.drive(inner.client.report_step(work))
+        self.drive(|client| client.report_step(work))
     }
 
     /// The blocking version of [`Client::leave_groups`](crate::client::Client::leave_groups).
@@ -170,8 +168,7 @@ impl BlockingClient {
     /// # Errors
     /// The same as for the async version.
     pub fn leave_groups(&mut self) -> Result<(), ClientError> {
-        let inner = reclaim_client(&mut self.slot, &self.driver)?;
-        self.driver.drive(inner.client.leave_groups())
+        self.drive(|client| client.leave_groups())
     }
 
     /// The blocking version of [`Client::define_model`](crate::client::Client::define_model).
@@ -216,7 +213,7 @@ impl BlockingGroup {
         compressor: &mut Compressor,
         tag: &str,
     ) -> Result<Gathered, ClientError> {
-        self.check_not_forked()?;
+        self.driver.check_not_forked()?;
         self.driver.drive(self.group.reduce(input, out, compressor, tag))
     }
 
@@ -230,7 +227,7 @@ impl BlockingGroup {
         receivers: Option<&[WorkerId]>,
         tag: &str,
     ) -> Result<Gathered, ClientError> {
-        self.check_not_forked()?;
+        self.driver.check_not_forked()?;
         self.driver.drive(self.group.gather(bytes, receivers, tag))
     }
 
@@ -244,14 +241,7 @@ impl BlockingGroup {
         receivers: Option<&[WorkerId]>,
         tag: &str,
     ) -> Result<(), ClientError> {
-        self.check_not_forked()?;
+        self.driver.check_not_forked()?;
         self.driver.drive(self.group.exchange(tensors, receivers, tag))
-    }
-
-    fn check_not_forked(&self) -> Result<(), ClientError> {
-        match self.driver.is_forked() {
-            true => Err(ClientError::Forked { process: self.driver.process_id }),
-            false => Ok(()),
-        }
     }
 }
