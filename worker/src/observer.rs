@@ -305,18 +305,17 @@ impl SnapshotReader {
             // responding.
             error = wait_for_coordinator_timeout(&mut self.coordinator_messages) => return Err(error),
         };
-        let mut merged: Option<SnapshotResult> = None;
-        let mut skipped: Option<Option<u64>> = None;
-        for reply in pulled {
-            match reply {
-                Ok(reply) => merged = Some(merge_shard_result(merged, reply)),
-                // The shard that has dropped the most points determines the next point to request.
-                Err(next) => skipped = Some(skipped.flatten().max(next)),
-            }
+        // The shard that has dropped the most points determines the next point to request.
+        if let Some(next) = pulled.iter().filter_map(|reply| reply.as_ref().err().copied()).max() {
+            return Ok(SnapshotResult::Skipped { next });
         }
-        Ok(match (skipped, merged) {
-            (None, Some(merged)) => merged,
-            (next, _) => SnapshotResult::Skipped { next: next.flatten() },
+        let replies = || pulled.iter().flatten();
+        Ok(SnapshotResult::Values {
+            step: replies().map(|reply| reply.step).max().unwrap_or_default(),
+            examples_min: replies().map(|reply| reply.examples).min().unwrap_or_default(),
+            examples_max: replies().map(|reply| reply.examples).max().unwrap_or_default(),
+            pushes_min: replies().map(|reply| reply.pushes).min().unwrap_or_default(),
+            at_us: replies().map(|reply| reply.updated_at_us).max().unwrap_or_default(),
         })
     }
 
@@ -367,18 +366,6 @@ async fn join(
     let watch = Arc::default();
     let session = ControlStream::join(&endpoint, coordinator, joining, timeout, timeouts, &watch).await?;
     Ok((endpoint, session))
-}
-
-/// Merges the counters of one shard's reply into the result for the previous shards.
-fn merge_shard_result(merged: Option<SnapshotResult>, reply: PullReply) -> SnapshotResult {
-    let (mut most, mut least) =
-        ((reply.step, reply.examples, reply.updated_at_us), (reply.examples, reply.pushes));
-    if let Some(SnapshotResult::Values { step, examples_min, examples_max, pushes_min, at_us }) = merged {
-        most = (most.0.max(step), most.1.max(examples_max), most.2.max(at_us));
-        least = (least.0.min(examples_min), least.1.min(pushes_min));
-    }
-    let ((step, examples_max, at_us), (examples_min, pushes_min)) = (most, least);
-    SnapshotResult::Values { step, examples_min, examples_max, pushes_min, at_us }
 }
 
 /// Resolves when the coordinator times out while it is still connected.
