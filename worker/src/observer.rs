@@ -18,6 +18,7 @@ use windlass_common::wire::{Body, Envelope, Phase, Profile, PullReply, Status, S
 use windlass_transport::{Connection, Endpoint, Identity, Limits, Role};
 
 use crate::client::control_stream::{COORDINATOR, ControlStream, CoordinatorMessage, summarize};
+use crate::client::shard_replies::ShardReplies;
 use crate::client::shard_stream::ShardStream;
 use crate::client::{ClientError, Timeouts};
 
@@ -296,8 +297,9 @@ impl SnapshotReader {
         let envelope = self.envelope;
         let pulls =
             self.shard_streams.iter_mut().zip(destinations).map(|(link, mut destinations)| async move {
-                link.send(envelope, Body::PullSnapshot { point }).await?;
-                receive_snapshot(link, &mut destinations).await
+                let (requests, replies) = link.split();
+                requests.send(envelope, Body::PullSnapshot { point }, Vec::new()).await?;
+                receive_snapshot(replies, &mut destinations).await
             });
         let pulled = tokio::select! {
             pulled = try_join_all(pulls) => pulled?,
@@ -332,10 +334,11 @@ impl SnapshotReader {
     ) -> Result<Option<Vec<Vec<f32>>>, ClientError> {
         let envelope = self.envelope;
         let shard_lookups = (0..).map(ShardId).zip(&mut self.shard_streams).map(|(shard, link)| async move {
-            let mut rows = Vec::new();
+            let ((requests, replies), mut rows) = (link.split(), Vec::new());
             for (request, floats) in lookup.requests(shard) {
-                link.send(envelope, Body::LookupSnapshot { point, request: request.clone() }).await?;
-                match link.next().await? {
+                let body = Body::LookupSnapshot { point, request: request.clone() };
+                requests.send(envelope, body, Vec::new()).await?;
+                match replies.next().await? {
                     Body::Rows { payload_bytes } if payload_bytes == 4 * *floats as u64 => {}
                     Body::NoSnapshot { .. } => return Ok(None),
                     Body::Rejected { reason, .. } => return Err(ClientError::Rejected(reason)),
@@ -343,7 +346,7 @@ impl SnapshotReader {
                 }
                 let start = rows.len();
                 rows.resize(start + floats, 0.0);
-                link.receive_rows(&mut rows[start..]).await?;
+                replies.receive_rows(&mut rows[start..]).await?;
             }
             Ok(Some(rows))
         });
@@ -385,13 +388,13 @@ async fn wait_for_coordinator_timeout(messages: &mut watch::Receiver<Coordinator
 type ShardSnapshotReply = Result<PullReply, Option<u64>>;
 
 async fn receive_snapshot(
-    link: &mut ShardStream,
+    replies: &mut ShardReplies,
     destinations: &mut [SliceBuffer<'_>],
 ) -> Result<ShardSnapshotReply, ClientError> {
     loop {
-        match link.next().await? {
+        match replies.next().await? {
             Body::Parameters(values) => {
-                link.receive(&values, destinations, true).await?;
+                replies.receive(&values, destinations, true).await?;
                 return Ok(Ok(values));
             }
             Body::NoSnapshot { next } => return Ok(Err(next)),

@@ -61,7 +61,7 @@ pub(crate) struct ShardReplies {
 
 impl ShardReplies {
     /// Reads a payload of embedding rows.
-    pub(super) async fn receive_rows(&mut self, rows: &mut [f32]) -> Result<(), ClientError> {
+    pub(crate) async fn receive_rows(&mut self, rows: &mut [f32]) -> Result<(), ClientError> {
         self.receiver
             .payload(bytemuck::cast_slice_mut(rows))
             .await

@@ -11,8 +11,8 @@ use tokio::time::timeout;
 use windlass_common::ids::{ClientId, ShardId};
 use windlass_common::placement::Placement;
 use windlass_common::plan::Codecs;
-use windlass_common::slice_map::{SliceBuffer, SliceRange};
-use windlass_common::wire::{self, Body, Constants, Envelope, PayloadSlice, PullReply, RowGradients};
+use windlass_common::slice_map::SliceRange;
+use windlass_common::wire::{self, Body, Constants, Envelope, PayloadSlice, RowGradients};
 use windlass_transport::{Connection, Endpoint, FrameSender, Priority, bytes_of};
 use windlass_worker_core::{Pull, Push, Work};
 
@@ -199,31 +199,6 @@ impl ShardStream {
             payload_bytes,
         }
     }
-
-    /// Reads the payload of a pull reply into `buffers`. If `expects_all` is true, the reply must contain
-    /// every slice.
-    pub(crate) async fn receive(
-        &mut self,
-        values: &PullReply,
-        buffers: &mut [SliceBuffer<'_>],
-        expects_all: bool,
-    ) -> Result<(), ClientError> {
-        self.inbound.receive(values, buffers, expects_all).await
-    }
-
-    /// Reads a payload of embedding rows.
-    pub(crate) async fn receive_rows(&mut self, rows: &mut [f32]) -> Result<(), ClientError> {
-        self.inbound.receive_rows(rows).await
-    }
-
-    pub(crate) async fn send(&mut self, envelope: Envelope, body: Body) -> Result<(), ClientError> {
-        self.outbound.send(envelope, body, Vec::new()).await
-    }
-
-    /// Reads the shard's next message, skipping keep-alives.
-    pub(crate) async fn next(&mut self) -> Result<Body, ClientError> {
-        self.inbound.next().await
-    }
 }
 
 /// Connects to every server and opens a stream to every shard. If a server is lost in the meantime, this
@@ -275,7 +250,7 @@ fn encode(buffer: &mut AlignedVec<16>, envelope: Envelope, body: Body) -> Result
 impl ShardRequests {
     /// Sends one message. The body is encoded before the future is created, so that it does not enlarge the
     /// future that each request allocates.
-    fn send(
+    pub(crate) fn send(
         &mut self,
         envelope: Envelope,
         body: Body,
