@@ -704,10 +704,7 @@ impl BlockingClient {
 
     /// Concatenates `pieces` into a gradient buffer.
     pub(super) fn concat_gradient(&mut self, pieces: &[&[f32]]) -> Result<Gradient, ClientError> {
-        let found = pieces.iter().map(|piece| piece.len()).sum();
-        if found != self.values {
-            return Err(ClientError::Length { expected: self.values, found });
-        }
+        ClientError::check_elements(self.values, pieces.iter().map(|piece| piece.len()).sum())?;
         let (mut gradient, mut start) = (self.gradient(), 0);
         for piece in pieces {
             copy_sparse(&mut gradient[start..start + piece.len()], piece);

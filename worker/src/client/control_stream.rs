@@ -530,7 +530,7 @@ pub(crate) async fn send(
     header: Header,
     who: impl ToString,
 ) -> Result<(), ClientError> {
-    header.encode(buffer).map_err(|e| ClientError::wire("this process", &e))?;
+    header.encode(buffer).map_err(|e| ClientError::protocol("this process", e))?;
     sender.send(buffer, []).await.map_err(|e| ClientError::lost(who, e))
 }
 
@@ -542,7 +542,7 @@ pub(crate) async fn receive_header(
     silence: Duration,
 ) -> Result<Header, ClientError> {
     match timeout(silence, receiver.header(HEADER_BYTES_MAX, buffer)).await {
-        Ok(Ok(Some(bytes))) => Header::decode(bytes).map_err(|e| ClientError::wire(who, &e)),
+        Ok(Ok(Some(bytes))) => Header::decode(bytes).map_err(|e| ClientError::protocol(who, e)),
         Ok(Ok(None)) => Err(ClientError::protocol(who, "it closed the stream")),
         Ok(Err(error)) => Err(ClientError::lost(who, error)),
         Err(_) => Err(ClientError::silent(who, silence)),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use windlass_common::exit::Exit;
 use windlass_common::plan::PlanError;
-use windlass_common::wire::{Reject, STUDY_COMPLETE, StopReason, WireError};
+use windlass_common::wire::{Reject, STUDY_COMPLETE, StopReason};
 use windlass_transport::{FrameError, Role, TransportError, UnknownCongestionControl};
 
 /// The reason of [`ClientError::Ended`] for a run that has succeeded.
@@ -137,6 +137,11 @@ impl ClientError {
         }
     }
 
+    /// Rejects a buffer that does not have one element for each parameter of the model.
+    pub(crate) fn check_elements(expected: usize, found: usize) -> Result<(), Self> {
+        if found == expected { Ok(()) } else { Err(Self::Length { expected, found }) }
+    }
+
     /// Whether a shard rejected the request because this incarnation is no longer part of the run or belongs
     /// to another lineage.
     pub(crate) fn is_stale_session(&self) -> bool {
@@ -164,10 +169,6 @@ impl ClientError {
 
     pub(crate) fn protocol(who: impl ToString, what: impl ToString) -> Self {
         Self::Protocol { who: who.to_string(), what: what.to_string() }
-    }
-
-    pub(crate) fn wire(who: impl ToString, error: &WireError) -> Self {
-        Self::protocol(who, error)
     }
 
     pub(crate) fn ended(stop: &StopReason) -> Self {

@@ -627,19 +627,14 @@ impl Client {
         gradient: Option<PushInput>,
         parameters: Option<&mut [f32]>,
     ) -> Result<Next, ClientError> {
-        let expected = self.layout.total() as usize;
-        let gradient_len = |pushed: &PushInput| match pushed {
-            PushInput::Gradient(gradient) => Some(gradient.len()),
-            PushInput::Shared(pieces) => Some(pieces.iter().map(|piece| piece.len() / 4).sum()),
-            PushInput::Encoded => None,
-        };
-        let lengths = [
-            gradient.as_ref().and_then(gradient_len),
-            parameters.as_ref().map(|parameters| parameters.len()),
-        ];
-        if let Some(found) = lengths.into_iter().flatten().find(|&l| l != expected) {
-            return Err(ClientError::Length { expected, found });
+        match &gradient {
+            Some(PushInput::Gradient(gradient)) => self.check_length(gradient.len())?,
+            Some(PushInput::Shared(pieces)) => {
+                self.check_length(pieces.iter().map(|piece| piece.len() / 4).sum())?
+            }
+            Some(PushInput::Encoded) | None => {}
         }
+        parameters.iter().try_for_each(|parameters| self.check_length(parameters.len()))?;
         let outgoing_push = match (gradient, &event) {
             (Some(PushInput::Gradient(gradient)), Event::Push { work, .. }) => {
                 self.encode_gradient(gradient, *work)

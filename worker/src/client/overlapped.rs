@@ -127,10 +127,8 @@ impl OverlappedPush {
     ) -> Result<Next, ClientError> {
         let wait_started = Instant::now();
         client.timeline().end_overlap(wait_started);
-        let expected = client.values;
-        if let Some(found) = [gradient.len(), parameters.len()].into_iter().find(|&len| len != expected) {
-            return Err(ClientError::Length { expected, found });
-        }
+        ClientError::check_elements(client.values, gradient.len())?;
+        ClientError::check_elements(client.values, parameters.len())?;
         self.send_from(0, gradient);
         let _ = self.gradient_sender.send(match self.codec.is_elementwise() {
             true => GradientChunk::End,

@@ -281,7 +281,7 @@ impl CallSender {
         }
         self.sender.meter_as_payload(body.row_bytes());
         let header = self.envelope.header(body);
-        header.encode(&mut self.buffer).map_err(|error| ClientError::wire("this process", &error))
+        header.encode(&mut self.buffer).map_err(|error| ClientError::protocol("this process", error))
     }
 }
 

@@ -379,10 +379,7 @@ impl Client {
         recovered.map_err(|error| self.watch.explain(error))
     }
 
-    fn check_length(&self, found: usize) -> Result<(), ClientError> {
-        match (self.layout.total() as usize, found) {
-            (expected, found) if expected != found => Err(ClientError::Length { expected, found }),
-            _ => Ok(()),
-        }
+    pub(super) fn check_length(&self, found: usize) -> Result<(), ClientError> {
+        ClientError::check_elements(self.layout.total() as usize, found)
     }
 }

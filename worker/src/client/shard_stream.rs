@@ -244,7 +244,7 @@ async fn connect_all(
 }
 
 fn encode(buffer: &mut AlignedVec<16>, envelope: Envelope, body: Body) -> Result<(), ClientError> {
-    envelope.header(body).encode(buffer).map_err(|e| ClientError::wire("this process", &e))
+    envelope.header(body).encode(buffer).map_err(|e| ClientError::protocol("this process", e))
 }
 
 impl ShardRequests {
