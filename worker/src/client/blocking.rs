@@ -560,7 +560,6 @@ impl BlockingClient {
             let exchange = inner.client.push_pull_streamed(work, gradient_chunks, &parameter_sender);
             let result = inner.interrupt.race(exchange).await;
             let client = &mut inner.client;
-            let result = result.map(|next| (next, client.last_push_result));
             let (gradient, clients) = (needs_buffer.then(|| client.gradient()), client.clients().to_vec());
             let (assigned, encode_time, held_time) =
                 (client.assigned(), client.timing.encode_time - encoded, client.timing.held_time);
@@ -652,7 +651,7 @@ impl BlockingClient {
     pub(crate) fn finish_streamed(&mut self, done: ExchangeOutcome) -> Result<Next, ClientError> {
         self.spare_gradient = done.gradient;
         (self.clients, self.assigned) = (done.clients, done.assigned);
-        done.result.map(|(next, _)| next)
+        done.result
     }
 
     /// Runs a request on the calling thread until it completes, even after an interrupt.

@@ -435,9 +435,8 @@ impl Client {
         if self.watch.has_rolled_back() {
             return Err(ClientError::RolledBack);
         }
-        let silence = self.options.patience.silence;
         let (connections, mut streams) =
-            connect(&self.endpoint, &self.session, &self.placement, connect_timeout, silence).await?;
+            connect(&self.endpoint, &self.session, &self.placement, connect_timeout).await?;
         for (stream, previous) in streams.iter_mut().zip(&self.shard_streams) {
             if let Some(constants) = previous.constants() {
                 stream.declare(constants.clone());

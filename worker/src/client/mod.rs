@@ -274,7 +274,7 @@ impl Client {
                     .into_iter()
                     .for_each(|policy| endpoint.enable_lanes(policy));
                 let placement = session.plan.placement()?;
-                match connect(&endpoint, &session, &placement, time_limit, timeouts.silence).await {
+                match connect(&endpoint, &session, &placement, time_limit).await {
                     // A server failed while this worker was connecting, and the run continues in a new
                     // lineage.
                     Err(error) if error.is_transient() && retries < REJOINS_MAX => retries += 1,

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytemuck::cast_slice_mut;
 use rkyv::util::AlignedVec;
 use windlass_common::codec::Patch;
-use windlass_common::ids::{ClientId, ShardId, Version};
+use windlass_common::ids::{ClientId, ShardId, Version, WorkerId};
 use windlass_common::plan::Codecs;
 use windlass_common::slice_map::{SliceBuffer, SliceRange};
 use windlass_common::wire::{self, Body, Codec, Constants, PayloadSlice, PullReply, WaitReason};
@@ -335,11 +335,11 @@ impl ShardReplies {
 
 /// Describes what a parked pull is waiting for.
 fn describe_wait(wait: &WaitReason) -> String {
+    let names = |workers: &[WorkerId]| Vec::from_iter(workers.iter().map(ToString::to_string)).join(", ");
     match wait {
         WaitReason::Start => "waiting for the planned servers and workers to join".into(),
         WaitReason::Pushes { step, missing } => {
-            let names: Vec<String> = missing.iter().map(ToString::to_string).collect();
-            format!("waiting for the pushes of {} for step {step}", names.join(", "))
+            format!("waiting for the pushes of {} for step {step}", names(missing))
         }
         WaitReason::Cohort { step } => format!("none of this worker's clients is in round {step}"),
         WaitReason::Close { step } => format!("waiting for the coordinator to close step {step}"),
@@ -347,12 +347,10 @@ fn describe_wait(wait: &WaitReason) -> String {
             format!("waiting for {worker}, which is at step {clock} and must reach step {needed}")
         }
         WaitReason::Call { tag, missing } => {
-            let names: Vec<String> = missing.iter().map(ToString::to_string).collect();
-            format!("waiting for {} while {tag}", names.join(", "))
+            format!("waiting for {} while {tag}", names(missing))
         }
         WaitReason::Result { training } => {
-            let names: Vec<String> = training.iter().map(ToString::to_string).collect();
-            format!("waiting for the final parameters; still training: {}", names.join(", "))
+            format!("waiting for the final parameters; still training: {}", names(training))
         }
     }
 }

@@ -208,11 +208,10 @@ pub(super) async fn connect(
     session: &ControlStream,
     placement: &Placement,
     connect_timeout: Duration,
-    idle_timeout: Duration,
 ) -> Result<(Vec<Connection>, Vec<ShardStream>), ClientError> {
     let unreachable = tokio::select! {
         biased;
-        connected = connect_all(endpoint, session, placement, connect_timeout, idle_timeout) => match connected {
+        connected = connect_all(endpoint, session, placement, connect_timeout) => match connected {
             Err(error @ ClientError::Transport(_)) => error,
             connected => return connected,
         },
@@ -227,7 +226,6 @@ async fn connect_all(
     session: &ControlStream,
     placement: &Placement,
     connect_timeout: Duration,
-    idle_timeout: Duration,
 ) -> Result<(Vec<Connection>, Vec<ShardStream>), ClientError> {
     let (connections, shard_connections) =
         session.connect_to_servers(endpoint, placement.shards(), connect_timeout).await?;
@@ -236,7 +234,7 @@ async fn connect_all(
     }
     join_all(connections.iter().map(|connection| endpoint.open_lanes(connection))).await;
     let streams = (0..).map(ShardId).zip(&shard_connections);
-    let (envelope, codecs) = (session.envelope, session.plan.codecs);
+    let (envelope, codecs, idle_timeout) = (session.envelope, session.plan.codecs, session.timeouts.silence);
     let streams = streams
         .map(|(shard, connection)| ShardStream::open(connection, shard, envelope, codecs, idle_timeout));
     let streams = try_join_all(streams).await?;

@@ -13,7 +13,6 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use windlass_common::codec::Patch;
 use windlass_common::ids::{ClientId, Step};
 use windlass_transport::PooledFloats;
-use windlass_worker_core::PushResult;
 
 use super::error::ClientError;
 use super::gradient_buffers::Gradient;
@@ -60,8 +59,8 @@ pub(crate) type ParameterSender = UnboundedSender<ParameterChunk>;
 /// The result of a streamed exchange, with the state that the compute thread needs for its next step.
 #[derive(Debug)]
 pub(crate) struct ExchangeOutcome {
-    /// What the worker should do next and the outcome of its push, or the exchange's error.
-    pub(crate) result: Result<(Next, PushResult), ClientError>,
+    /// What the worker should do next, or the exchange's error.
+    pub(crate) result: Result<Next, ClientError>,
     /// A buffer for the next gradient, if the caller computes into the client's buffers.
     pub(crate) gradient: Option<Gradient>,
     /// The clients to train in the current federated round.
