@@ -7,7 +7,7 @@ use anyhow::{Context, ensure};
 use windlass_checkpoint::{Checkpoint, ReadRequest, Store, TensorKind, VariableRange, latest_valid, list};
 use windlass_common::blob::{Blob, even_part};
 use windlass_common::codec::Patch;
-use windlass_common::ids::{ShardId, Version};
+use windlass_common::ids::ShardId;
 use windlass_common::optimizer::OptimizerState;
 use windlass_common::plan::Plan;
 use windlass_ps_core::coordinator::{RestorePoint, RunState};
@@ -208,6 +208,5 @@ fn read_residuals(checkpoint: &Checkpoint, plan: &Plan, shard: ShardId) -> anyho
 /// some shards.
 fn resharded_state(shards: &[ShardState]) -> ShardState {
     let latest = shards.iter().max_by_key(|s| s.version).cloned().unwrap_or_default();
-    let version = shards.iter().map(|s| s.version).max().unwrap_or(Version(0));
-    ShardState { version, partial: 0, ..latest }
+    ShardState { partial: 0, ..latest }
 }

@@ -56,7 +56,7 @@ pub(crate) async fn serve(
     let peer = connection.peer();
     shard.attach(session, replies.clone(), connection);
     let (latest_pull, constants) = (LatestPull::default(), SharedConstants::default());
-    let writing = write_replies(envelope, sender, outgoing, latest_pull.clone(), Arc::clone(&constants));
+    let writing = write_replies(envelope, sender, outgoing, Arc::clone(&latest_pull), Arc::clone(&constants));
     let header = AlignedVec::new();
     let mut reader = RequestReader {
         session,
@@ -83,8 +83,7 @@ pub(crate) async fn serve(
 }
 
 /// The arrival time and codec of the worker's latest pull.
-#[derive(Clone, Default)]
-struct LatestPull(Arc<Mutex<Option<(Instant, Codec)>>>);
+type LatestPull = Arc<Mutex<Option<(Instant, Codec)>>>;
 
 /// The constants of a stream, once its worker has declared any.
 type SharedConstants = Arc<Mutex<Option<StreamConstants>>>;
@@ -173,7 +172,7 @@ impl RequestReader {
         let request =
             Request { session: self.session, run, lineage, worker, membership, incarnation, push, pull };
         if let Some(pull) = &request.pull {
-            *self.latest_pull.0.lock() = Some((Instant::now(), pull.codec));
+            *self.latest_pull.lock() = Some((Instant::now(), pull.codec));
         }
         self.shard.request(Event::Request(request)).await;
         Ok(())
@@ -281,7 +280,6 @@ async fn write_replies(
             mut reply => {
                 // Observers never set `latest_pull`, so they receive lossless f32 parameters.
                 let (held, codec) = latest_pull
-                    .0
                     .lock()
                     .map_or((Duration::ZERO, Codec::F32), |(at, codec)| (at.elapsed(), codec));
                 if let Some(constants) = &mut *constants.lock() {

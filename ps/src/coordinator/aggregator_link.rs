@@ -35,19 +35,3 @@ pub(super) struct Export {
     pub(super) quorum: usize,
     pub(super) parts: BTreeMap<ShardId, Option<RoundPart<Gradient>>>,
 }
-
-impl AggregatorLink {
-    pub(super) fn new(thread: Option<AggregatorThread>, state: Bytes) -> Self {
-        Self { thread, state, ..Self::default() }
-    }
-
-    pub(super) fn begin(&mut self, step: Step, cohort: Vec<CohortEntry>, quorum: usize) {
-        self.export = Some(Export { step, cohort, quorum, parts: BTreeMap::new() });
-    }
-
-    pub(super) fn on_round_closed(&mut self) {
-        if let Some(state) = self.proposed_state.take() {
-            self.state = state;
-        }
-    }
-}

@@ -139,9 +139,7 @@ impl RunTally {
 
     /// Removes the open round's selections and dropouts from the counts, because the round will be reopened.
     pub(crate) fn reset_open_round(&mut self) {
-        let now = std::mem::take(self);
-        let decided = now.clone();
-        *self = now.with_decisions_of(&decided);
+        *self = self.clone().with_decisions_of(self);
     }
 
     /// Updates the statistics with a line of the event log.

@@ -135,7 +135,11 @@ pub(crate) fn spawn(
         reported_log_error: String::new(),
         meters,
         study,
-        aggregator: AggregatorLink::new(aggregator, aggregator_state),
+        aggregator: AggregatorLink {
+            thread: aggregator,
+            state: aggregator_state,
+            ..AggregatorLink::default()
+        },
         profiles: ProfileCollector::default(),
         curve: CurveAccumulator::default(),
         last_progress: None,

@@ -8,6 +8,7 @@ use windlass_ps_core::coordinator::{Effect, Event};
 
 use super::{CoordinatorThread, TalliesAtCut};
 use crate::clock;
+use crate::coordinator::aggregator_link::Export;
 use crate::coordinator::decisions::DECISIONS_FILE;
 use crate::coordinator::message::LineageEnd;
 use crate::coordinator::study_link::StudyReport;
@@ -109,11 +110,15 @@ impl CoordinatorThread {
                 self.log_event(LoggedEvent::Opened(round_record(step, &tasks)))
             }
             Effect::ClientDropped { step, client } => self.log_event(LoggedEvent::Dropped { step, client }),
-            Effect::Aggregate { step, cohort, quorum } => self.aggregator.begin(step, cohort, quorum),
+            Effect::Aggregate { step, cohort, quorum } => {
+                self.aggregator.export = Some(Export { step, cohort, quorum, parts: Default::default() });
+            }
             Effect::StepClosed { step, cohort, norms } => {
                 self.tally.measured.add_norms(&self.plan, &norms);
                 let is_abandoned = cohort.is_empty() && !self.aggregator.is_applying;
-                self.aggregator.on_round_closed();
+                if let Some(state) = self.aggregator.proposed_state.take() {
+                    self.aggregator.state = state;
+                }
                 let round = RoundRecord::new(step, cohort.iter().map(|entry| (entry.client, entry.worker)));
                 self.log_event(if is_abandoned {
                     LoggedEvent::Abandoned(round)
