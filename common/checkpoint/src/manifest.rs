@@ -136,31 +136,28 @@ impl Manifest {
     /// Checks that the files have the right names, and that the slices cover each variable once.
     pub(crate) fn check(&self) -> Result<(), CheckpointError> {
         let manifest = name::manifest_file(self.number);
+        let malformed = |reason: String| Err(CheckpointError::malformed(&manifest, reason));
         if let Some(file) =
             self.aggregator.as_ref().filter(|file| file.name != name::aggregator_file(self.number))
         {
-            let reason = format!("the aggregator's state cannot be in {:?}", file.name);
-            return Err(CheckpointError::malformed(&manifest, reason));
+            return malformed(format!("the aggregator's state cannot be in {:?}", file.name));
         }
         let mut shards = BTreeSet::new();
         for file in &self.files {
             let expected = name::shard_file(self.number, file.shard);
             if file.name != expected {
-                let reason =
-                    format!("the file of shard {} is named {:?}, expected {expected}", file.shard, file.name);
-                return Err(CheckpointError::malformed(&manifest, reason));
+                let ShardFile { shard, name, .. } = file;
+                return malformed(format!(
+                    "the file of shard {shard} is named {name:?}, expected {expected}"
+                ));
             }
             if let Some(rows) =
                 file.rows.as_ref().filter(|rows| rows.name != name::row_file(self.number, file.shard))
             {
-                let reason = format!("the rows of shard {} cannot be in {:?}", file.shard, rows.name);
-                return Err(CheckpointError::malformed(&manifest, reason));
+                return malformed(format!("the rows of shard {} cannot be in {:?}", file.shard, rows.name));
             }
             if !shards.insert(file.shard) {
-                return Err(CheckpointError::malformed(
-                    &manifest,
-                    format!("shard {} has two files", file.shard),
-                ));
+                return malformed(format!("shard {} has two files", file.shard));
             }
         }
         for (variable, slices) in self.slices_by_variable() {
