@@ -217,23 +217,22 @@ impl CaveatChecker<'_> {
             )
         }));
         for row in self.all {
-            let total = |count: fn(&RunResult) -> u64| row.runs().iter().map(count).sum::<u64>();
-            if let abandoned @ 1.. = total(|run| run.rounds_abandoned) {
-                let rounds = pluralize(total(|run| run.rounds), "round");
+            if let abandoned @ 1.. = row.total(|run| run.rounds_abandoned) {
+                let rounds = pluralize(row.total(|run| run.rounds), "round");
                 warnings.push(format!(
                     "{} abandoned {abandoned} of {rounds}, which left the model unchanged. [abandoned-rounds]",
                     row.label
                 ));
             }
-            if let undone @ 1.. = total(|run| if run.privacy.is_some() { 0 } else { run.rounds_undone }) {
+            if let undone @ 1.. = row.total(|run| if run.privacy.is_some() { 0 } else { run.rounds_undone }) {
                 warnings.push(format!(
                     "{} lost {} to failures, and continued from an earlier model. [lost-rounds]",
                     row.label,
                     pluralize(undone, "round")
                 ));
             }
-            if let missing @ 1.. = total(|run| run.rounds_missing) {
-                let done = total(|run| run.rounds);
+            if let missing @ 1.. = row.total(|run| run.rounds_missing) {
+                let done = row.total(|run| run.rounds);
                 warnings.push(format!(
                     "{} ended after {done} of {} planned rounds. [lost-rounds]",
                     row.label,

@@ -8,9 +8,9 @@ use windlass_common::metric::{AUC, Metric};
 
 use crate::data::{Comparison, Cost, Outcome, RunResult};
 use crate::privacy;
-use crate::series::{Series, series};
+use crate::series::{Series, all_runs, series};
 use crate::statistics::Mean;
-use crate::sweep::{SweepLine, sweep_lines, throughput};
+use crate::sweep::{scaled_rows, throughput};
 
 /// Reads one number of a [`Cost`].
 type CostField = fn(&Cost) -> f64;
@@ -32,7 +32,7 @@ const COST_COLUMNS: [(&str, CostField); 9] = [
 /// fractions are joined by semicolons.
 pub fn csv(comparison: &Comparison) -> String {
     let (metric, auc, all) = (&comparison.metric, &Metric::standard(AUC), series(comparison));
-    let mut sheet = Sheet::new(runs(&all));
+    let mut sheet = Sheet::new(all_runs(&all));
     sheet.add("mode", |(row, _)| &row.mode.name);
     sheet.add("rate", |(row, _)| number(row.mode.rate));
     sheet.add("rate_was_chosen", |(row, _)| row.mode.rate_was_chosen);
@@ -82,7 +82,7 @@ pub fn csv(comparison: &Comparison) -> String {
 /// Returns CSV with one row per evaluation of each run.
 pub fn curves_csv(comparison: &Comparison) -> String {
     let (metric, auc, all) = (&comparison.metric, &Metric::standard(AUC), series(comparison));
-    let points = runs(&all).flat_map(|(row, run)| run.curve.iter().map(move |point| (row, run, point)));
+    let points = all_runs(&all).flat_map(|(row, run)| run.curve.iter().map(move |point| (row, run, point)));
     let mut sheet = Sheet::new(points);
     sheet.add("mode", |(row, ..)| &row.mode.name);
     sheet.add("rate", |(row, ..)| number(row.mode.rate));
@@ -103,8 +103,8 @@ pub fn curves_csv(comparison: &Comparison) -> String {
 /// Returns CSV with one row per client of each federated run.
 pub fn clients_csv(comparison: &Comparison) -> String {
     let all = series(comparison);
-    let parts =
-        runs(&all).flat_map(|(row, run)| run.client_contributions.iter().map(move |part| (row, run, part)));
+    let parts = all_runs(&all)
+        .flat_map(|(row, run)| run.client_contributions.iter().map(move |part| (row, run, part)));
     let mut sheet = Sheet::new(parts);
     sheet.add("mode", |(row, ..)| &row.mode.name);
     sheet.add("rate", |(row, ..)| number(row.mode.rate));
@@ -124,14 +124,9 @@ pub fn clients_csv(comparison: &Comparison) -> String {
 /// Returns CSV with one row per mode and sweep value, averaged over seeds, or `None` if there is no sweep.
 pub fn sweep_csv(comparison: &Comparison) -> Option<String> {
     let (metric, auc, all) = (&comparison.metric, &Metric::standard(AUC), series(comparison));
-    let sweep = comparison.sweep.as_ref()?;
-    let lines = sweep_lines(sweep, &all);
-    let scaling = |line: &SweepLine, row: &Series| line.scaling(row).filter(|_| sweep.varies_workers());
     let time = |row: &Series| row.mean_at_target(|cost| cost.seconds).filter(|_| row.always_reached_target());
     let value = |mean: Option<Mean>| optional(mean.map(|mean| mean.value));
-    let rows =
-        lines.iter().flat_map(|line| line.rows.iter().flatten().map(move |&row| (row, scaling(line, row))));
-    let mut sheet = Sheet::new(rows);
+    let mut sheet = Sheet::new(scaled_rows(comparison.sweep.as_ref()?, &all).into_iter());
     sheet.add("mode", |(row, _)| &row.mode.name);
     sheet.add("label", |(row, _)| &row.label);
     sheet.add("sweep_value", |(row, _)| optional(row.mode.sweep_value.as_ref()));
@@ -172,10 +167,6 @@ impl<'a, T: Copy> Sheet<'a, T> {
         let row = |&item: &T| csv_row(&Vec::from_iter(self.columns.iter().map(|cell| cell(item))));
         std::iter::once(csv_row(&self.header)).chain(self.items.iter().map(row)).collect()
     }
-}
-
-fn runs<'a>(all: &'a [Series<'a>]) -> impl Iterator<Item = (&'a Series<'a>, &'a RunResult)> {
-    all.iter().flat_map(|row| row.runs().iter().map(move |run| (row, run)))
 }
 
 fn outcome_and_reason(outcome: &Outcome) -> (&'static str, String) {
@@ -234,8 +225,8 @@ mod tests {
         let mut comparison = sample::comparison(8, 3);
         comparison.modes[0].runs[0].at_target = None;
         let all = series(&comparison);
-        let points: usize = runs(&all).map(|(_, run)| run.curve.len()).sum();
-        let clients: usize = runs(&all).map(|(_, run)| run.client_contributions.len()).sum();
+        let points: usize = all_runs(&all).map(|(_, run)| run.curve.len()).sum();
+        let clients: usize = all_runs(&all).map(|(_, run)| run.client_contributions.len()).sum();
         let sheets = [csv(&comparison), curves_csv(&comparison), clients_csv(&comparison)];
         for (sheet, rows) in sheets.iter().zip([24, points, clients]) {
             assert_eq!(sheet.lines().count(), rows + 1);

@@ -6,12 +6,10 @@
 use std::collections::BTreeSet;
 
 use crate::data::{Comparison, EvaluationSet, LearningRateChoice, Outcome};
-use crate::format::{
-    self, Unit, compact_number, format_mean, format_value, join_list, percent, pluralize, with_commas,
-};
+use crate::format::{self, Unit, compact_number, format_value, join_list, percent, pluralize, with_commas};
 use crate::html::axis::extent;
 use crate::metric::{describe_goal, format_metric, metric_label};
-use crate::series::{ClientTotals, Series, mean_client_accuracy, series};
+use crate::series::{ClientTotals, Series, all_runs, mean_client_accuracy, series};
 use crate::settings::collect_settings;
 use crate::statistics::mean;
 
@@ -200,7 +198,7 @@ fn compare_with_baselines(comparison: &Comparison, all: &[Series]) -> Option<Str
 
 fn describe_lost_work(row: &Series) -> Option<String> {
     let (wasted, fraction) = row.wasted_examples();
-    let pushes: u64 = row.runs().iter().map(|run| run.pushes_late).sum();
+    let pushes = row.total(|run| run.pushes_late);
     let clients = row.client_totals();
     let total = |field: fn(&ClientTotals) -> u64| clients.iter().map(field).sum::<u64>();
     let (asked, late, dropped) =
@@ -244,8 +242,8 @@ fn describe_lost_work(row: &Series) -> Option<String> {
     if let (Some(worst), Some(others)) = (mean_client_accuracy(&worst), mean_client_accuracy(&others)) {
         text.push_str(&format!(
             ". Accuracy is {} on the 10% of clients that lost the most updates and {} on the others",
-            format_mean(Unit::Fraction, Some(worst)),
-            format_mean(Unit::Fraction, Some(others))
+            percent(worst),
+            percent(others)
         ));
     }
     Some(text + ".")
@@ -269,9 +267,8 @@ fn describe_idle_time(all: &[Series]) -> Option<String> {
 }
 
 fn describe_failures(all: &[Series]) -> Option<String> {
-    let runs = all.iter().flat_map(|row| row.runs().iter().map(move |run| (row, run)));
-    let total = runs.clone().count();
-    let bad: Vec<String> = runs
+    let total = all_runs(all).count();
+    let bad: Vec<String> = all_runs(all)
         .filter(|(_, run)| run.outcome != Outcome::Completed)
         .map(|(row, run)| {
             let word = match run.outcome {

@@ -6,7 +6,7 @@ use windlass_common::records::PrivacySpent;
 
 use crate::format::{join_list, pluralize};
 use crate::series::Series;
-use crate::table::Column;
+use crate::table::{Column, TableBuilder};
 
 const WARNING: &str = "Each ε covers the models of a single run, and a row shows its largest. Several runs \
                        on the same clients spend more in total. No ε covers this report, or a setting that \
@@ -51,12 +51,14 @@ fn is_unprotected(row: &Series) -> bool {
     spent(row).is_none() && !row.completed_runs().is_empty()
 }
 
-pub(crate) fn columns() -> [Column; 2] {
-    [Column::right("ε", 0), Column::right("δ", 0)]
+pub(crate) fn add_columns(table: &mut TableBuilder<&Series>, all: &[Series]) {
+    for (index, heading) in ["ε", "δ"].into_iter().enumerate() {
+        table.add(Column::right(heading, 0), |row| cells(row, all)[index].clone());
+    }
 }
 
-/// A row's cells in [`columns`]. If no row is private, they are empty, which hides the columns.
-pub(crate) fn cells(row: &Series, all: &[Series]) -> [String; 2] {
+/// A row's ε and δ. If no row is private, they are empty, which hides the columns.
+fn cells(row: &Series, all: &[Series]) -> [String; 2] {
     match (spent(row), all.iter().find_map(spent)) {
         // Rounding down would overstate the guarantee.
         (Some(own), _) => {

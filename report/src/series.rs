@@ -172,6 +172,11 @@ impl<'a> Series<'a> {
         &self.mode.runs
     }
 
+    /// The sum of a count over all runs.
+    pub(crate) fn total(&self, count: fn(&RunResult) -> u64) -> u64 {
+        self.runs().iter().map(count).sum()
+    }
+
     /// Returns the cost to reach the target for each run that reached it.
     pub(crate) fn costs_at_target(&self) -> Vec<&'a Cost> {
         self.runs().iter().filter_map(|run| run.at_target.as_ref()).collect()
@@ -245,7 +250,7 @@ impl<'a> Series<'a> {
     /// Returns the number of examples in late pushes over all runs, and their fraction of all examples
     /// processed.
     pub(crate) fn wasted_examples(&self) -> (u64, Option<f64>) {
-        let wasted = self.runs().iter().map(|run| run.examples_late).sum();
+        let wasted = self.total(|run| run.examples_late);
         let known = self.runs().iter().filter_map(|run| Some((run.examples_late, run.at_end.as_ref()?)));
         let (late, all) = known.fold((0.0, 0.0), |(late, all), (run_late, end)| {
             (late + run_late as f64, all + end.gradient_evaluations)
@@ -295,9 +300,14 @@ impl<'a> Series<'a> {
     }
 }
 
+/// Every run, with its row.
+pub(crate) fn all_runs<'a>(all: &'a [Series<'a>]) -> impl Iterator<Item = (&'a Series<'a>, &'a RunResult)> {
+    all.iter().flat_map(|row| row.runs().iter().map(move |run| (row, run)))
+}
+
 /// Returns the mean accuracy over the clients for which it was measured.
-pub(crate) fn mean_client_accuracy(clients: &[ClientTotals]) -> Option<Mean> {
-    mean(clients.iter().filter_map(|totals| totals.accuracy)).map(|mean| Mean { half_width: None, ..mean })
+pub(crate) fn mean_client_accuracy(clients: &[ClientTotals]) -> Option<f64> {
+    mean(clients.iter().filter_map(|totals| totals.accuracy)).map(|mean| mean.value)
 }
 
 /// Returns a caption sentence that lists the rows without data in a figure, so that no row is omitted

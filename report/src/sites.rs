@@ -8,7 +8,7 @@ use crate::csv_export::csv_row;
 use crate::data::Comparison;
 use crate::format::with_commas;
 use crate::metric::{format_metric, metric_label};
-use crate::table::{Column, Row, Table};
+use crate::table::{Column, Table, TableBuilder};
 
 /// One site's validation of one model.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -46,39 +46,32 @@ pub fn sites_csv(comparison: &Comparison) -> Option<String> {
 }
 
 /// The final and the best model of each run at each site. The results are grouped by run, and then by site.
-pub(crate) fn sites_table(comparison: &Comparison) -> Table {
+pub(crate) fn sites_table(comparison: &Comparison) -> Option<Table> {
     let metric = comparison.shown_metric();
     let value = |result: Option<&SiteResult>| {
         format_metric(&metric, result.and_then(|result| metric.value_in(&result.metrics)).unwrap_or(f64::NAN))
     };
-    let row = |results: &[SiteResult]| {
+    let mut groups = Vec::from_iter(comparison.sites.chunk_by(|a, b| (&a.run, &a.site) == (&b.run, &b.site)));
+    groups.sort_by_key(|results| &results[0].site);
+    let rows = groups.into_iter().map(|results| {
         let (latest, best) = (&results[results.len() - 1], results.iter().find(|result| result.is_best));
-        let cells = vec![
-            latest.site.clone(),
-            latest.run.clone(),
-            with_commas(latest.examples),
-            value(results.iter().find(|result| result.is_final)),
-            match best.filter(|best| best.examples != latest.examples) {
-                Some(other) => format!("{} on {} examples", value(best), with_commas(other.examples)),
-                None => value(best),
-            },
-            best.map(|best| best.round.to_string()).unwrap_or_default(),
-        ];
-        Row { series: None, cells }
-    };
-    let mut rows =
-        Vec::from_iter(comparison.sites.chunk_by(|a, b| (&a.run, &a.site) == (&b.run, &b.site)).map(row));
-    rows.sort_by(|a, b| a.cells[0].cmp(&b.cells[0]));
-    let label = metric_label(&metric);
-    let columns = vec![
-        Column::left("site", 0),
-        Column::left("run", 0),
-        Column::right("examples", 1),
-        Column::right(&format!("final {label}"), 0),
-        Column::right(&format!("{label} of best model"), 0),
-        Column::right("its round", 2),
-    ];
-    let note = "Each run chose its best model by its own metric, on the validation data of the sites that took part, so \
-                that model's results at those sites are optimistic. A dash means that the site has no result for the model.";
-    Table { title: "Results per site", columns, rows, notes: vec![note.to_owned()] }
+        (latest, results.iter().find(|result| result.is_final), best)
+    });
+    let (mut table, label) = (TableBuilder::new("Results per site", rows, |_| None), metric_label(&metric));
+    table.add(Column::left("site", 0), |(latest, ..)| latest.site.clone());
+    table.add(Column::left("run", 0), |(latest, ..)| latest.run.clone());
+    table.add(Column::right("examples", 1), |(latest, ..)| with_commas(latest.examples));
+    table.add(Column::right(&format!("final {label}"), 0), |(_, last, _)| value(last));
+    table.add(Column::right(&format!("{label} of best model"), 0), |(latest, _, best)| {
+        match best.filter(|best| best.examples != latest.examples) {
+            Some(other) => format!("{} on {} examples", value(best), with_commas(other.examples)),
+            None => value(best),
+        }
+    });
+    table.add(Column::right("its round", 2), |(.., best)| best.map(|best| best.round.to_string()));
+    table.note(
+        "Each run chose its best model by its own metric, on the validation data of the sites that took part, so \
+         that model's results at those sites are optimistic. A dash means that the site has no result for the model.",
+    );
+    table.finish()
 }

@@ -65,6 +65,13 @@ pub(crate) fn sweep_lines<'a>(sweep: &Sweep, all: &'a [Series<'a>]) -> Vec<Sweep
     lines
 }
 
+/// The rows of a sweep by mode, each with its scaling if the sweep varies the workers.
+pub(crate) fn scaled_rows<'a>(sweep: &Sweep, all: &'a [Series]) -> Vec<(&'a Series<'a>, Option<Scaling>)> {
+    let lines = sweep_lines(sweep, all);
+    let rows = lines.iter().flat_map(|line| line.rows.iter().flatten().map(move |&row| (row, line)));
+    rows.map(|(row, line)| (row, line.scaling(row).filter(|_| sweep.varies_workers()))).collect()
+}
+
 /// The mean throughput of a row's completed runs, in examples per second.
 pub(crate) fn throughput(row: &Series) -> Option<Mean> {
     row.mean_over_completed(|run| run.examples_per_s)

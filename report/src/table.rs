@@ -23,18 +23,44 @@ pub(crate) struct Table {
     pub(crate) notes: Vec<String>,
 }
 
-impl Table {
-    /// Drops the columns that apply to no row, such as the learning rate of a script.
-    pub(crate) fn without_empty_columns(mut self) -> Self {
-        for column in (0..self.columns.len()).rev() {
-            if self.rows.iter().all(|row| row.cells[column].is_empty()) {
-                self.columns.remove(column);
-                self.rows.iter_mut().for_each(|row| drop(row.cells.remove(column)));
-            }
-        }
-        self
+/// Defines a [`Table`] with one row per item, column by column.
+pub(crate) struct TableBuilder<T> {
+    items: Vec<T>,
+    table: Table,
+}
+
+impl<T: Copy> TableBuilder<T> {
+    /// `series` returns the [`Row::series`] of an item.
+    pub(crate) fn new(
+        title: &'static str,
+        items: impl IntoIterator<Item = T>,
+        series: impl Fn(T) -> Option<usize>,
+    ) -> Self {
+        let items = Vec::from_iter(items);
+        let rows = items.iter().map(|&item| Row { series: series(item), cells: Vec::new() }).collect();
+        Self { items, table: Table { title, columns: Vec::new(), rows, notes: Vec::new() } }
     }
 
+    /// Adds a column, unless it applies to no row, such as the learning rate of a script.
+    pub(crate) fn add<C: Into<Option<String>>>(&mut self, column: Column, cell: impl Fn(T) -> C) {
+        let cells = Vec::from_iter(self.items.iter().map(|&item| cell(item).into().unwrap_or_default()));
+        if cells.iter().any(|cell| !cell.is_empty()) {
+            self.table.columns.push(column);
+            self.table.rows.iter_mut().zip(cells).for_each(|(row, cell)| row.cells.push(cell));
+        }
+    }
+
+    pub(crate) fn note(&mut self, text: &str) {
+        self.table.notes.push(text.to_owned());
+    }
+
+    /// The table, unless it has no rows.
+    pub(crate) fn finish(self) -> Option<Table> {
+        (!self.items.is_empty()).then_some(self.table)
+    }
+}
+
+impl Table {
     /// Renders the table within `width` characters. If necessary, less important columns are dropped and
     /// listed in a note, and then the widest columns are wrapped.
     pub(crate) fn render_text(&self, width: usize) -> String {
