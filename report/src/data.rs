@@ -371,8 +371,8 @@ pub enum Outcome {
     },
 }
 
-/// The outcomes of one client's updates in one run.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+/// The outcomes of one client's updates, in one run or summed over several.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ClientContribution {
     /// The client's index, which is its row in [`Comparison::class_counts`].
     pub client: u64,

@@ -5,11 +5,11 @@
 
 use std::collections::BTreeSet;
 
-use crate::data::{Comparison, EvaluationSet, LearningRateChoice, Outcome};
+use crate::data::{ClientContribution, Comparison, EvaluationSet, LearningRateChoice, Outcome};
 use crate::format::{self, Unit, compact_number, format_value, join_list, percent, pluralize, with_commas};
 use crate::html::axis::extent;
 use crate::metric::{describe_goal, format_metric, metric_label};
-use crate::series::{ClientTotals, Series, all_runs, mean_client_accuracy, series};
+use crate::series::{Series, all_runs, mean_client_accuracy, series};
 use crate::settings::collect_settings;
 use crate::statistics::mean;
 
@@ -200,10 +200,10 @@ fn describe_lost_work(row: &Series) -> Option<String> {
     let (wasted, fraction) = row.wasted_examples();
     let pushes = row.total(|run| run.pushes_late);
     let clients = row.client_totals();
-    let total = |field: fn(&ClientTotals) -> u64| clients.iter().map(field).sum::<u64>();
+    let total = |field: fn(&ClientContribution) -> u64| clients.iter().map(field).sum::<u64>();
     let (asked, late, dropped) =
-        (total(|totals| totals.requested), total(|totals| totals.late), total(|totals| totals.dropped));
-    let unfinished = total(ClientTotals::unfinished);
+        (total(|totals| totals.asked), total(|totals| totals.late), total(|totals| totals.dropped));
+    let unfinished = total(ClientContribution::unfinished);
     if pushes + wasted + late + dropped + unfinished == 0 {
         return None;
     }

@@ -1,12 +1,14 @@
 //! Names, colors and aggregates the rows of a report.
 //!
-//! A `Series` wraps one `ModeResult`, and computes means over its runs and `ClientTotals` for its federated
+//! A `Series` wraps one `ModeResult`, and computes means over its runs and totals for its federated
 //! clients. Every row has a unique label, and rows with the same mode name have the same color.
 
 use std::collections::BTreeMap;
 
 use crate::caveats::BUDGET_TOLERANCE;
-use crate::data::{Comparison, Cost, LearningCurvePoint, ModeResult, Outcome, RunResult, SettingKind};
+use crate::data::{
+    ClientContribution, Comparison, Cost, LearningCurvePoint, ModeResult, Outcome, RunResult, SettingKind,
+};
 use crate::format::{Unit, compact_number, format_mean};
 use crate::statistics::{Mean, mean};
 
@@ -30,31 +32,15 @@ pub(crate) struct Series<'a> {
     pub(crate) mode: &'a ModeResult,
 }
 
-/// The outcomes of one client's updates, summed over all runs of a mode.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct ClientTotals {
-    pub(crate) client: u64,
-    /// The number of updates that the client was asked for.
-    pub(crate) requested: u64,
-    /// The number of updates that contributed to the model.
-    pub(crate) aggregated: u64,
-    /// The number of updates that arrived too late to be used.
-    pub(crate) late: u64,
-    /// The number of updates that were lost because the client dropped out.
-    pub(crate) dropped: u64,
-    /// The client's accuracy, averaged over the runs that measured it.
-    pub(crate) accuracy: Option<f64>,
-}
-
-impl ClientTotals {
+impl ClientContribution {
     /// The updates that were not sent, because their round or the run had ended.
     pub(crate) fn unfinished(&self) -> u64 {
-        self.requested.saturating_sub(self.aggregated + self.late + self.dropped)
+        self.asked.saturating_sub(self.aggregated + self.late + self.dropped)
     }
 
     /// Returns the fraction of requested updates that were aggregated, or `None` if none were requested.
     pub(crate) fn aggregated_fraction(&self) -> Option<f64> {
-        (self.requested > 0).then(|| self.aggregated as f64 / self.requested as f64)
+        (self.asked > 0).then(|| self.aggregated as f64 / self.asked as f64)
     }
 }
 
@@ -258,19 +244,20 @@ impl<'a> Series<'a> {
         (wasted, (all > 0.0).then_some(late / all))
     }
 
-    /// Returns each client's update outcomes over all runs, ordered by client ID.
-    pub(crate) fn client_totals(&self) -> Vec<ClientTotals> {
-        let mut clients: BTreeMap<u64, (ClientTotals, Vec<f64>)> = BTreeMap::new();
+    /// Returns each client's update outcomes over all runs, ordered by client ID. Its accuracy is averaged over the
+    /// runs that measured it.
+    pub(crate) fn client_totals(&self) -> Vec<ClientContribution> {
+        let mut clients: BTreeMap<u64, (ClientContribution, Vec<f64>)> = BTreeMap::new();
         for part in self.runs().iter().flat_map(|run| &run.client_contributions) {
             let (totals, accuracies) = clients.entry(part.client).or_default();
-            totals.client = part.client;
-            totals.requested += part.asked;
+            (totals.client, totals.examples) = (part.client, part.examples);
+            totals.asked += part.asked;
             totals.aggregated += part.aggregated;
             totals.late += part.late;
             totals.dropped += part.dropped;
             accuracies.extend(part.accuracy);
         }
-        let finish = |(mut totals, accuracies): (ClientTotals, Vec<f64>)| {
+        let finish = |(mut totals, accuracies): (ClientContribution, Vec<f64>)| {
             totals.accuracy = mean(accuracies).map(|mean| mean.value);
             totals
         };
@@ -286,13 +273,14 @@ impl<'a> Series<'a> {
 
     /// Splits the clients that were ever selected into the 10% with the lowest fraction of aggregated
     /// updates, and the rest. Both lists are empty if no update was lost.
-    pub(crate) fn split_least_aggregated(&self) -> (Vec<ClientTotals>, Vec<ClientTotals>) {
-        let mut asked: Vec<ClientTotals> =
-            self.client_totals().into_iter().filter(|totals| totals.requested > 0).collect();
+    pub(crate) fn split_least_aggregated(&self) -> (Vec<ClientContribution>, Vec<ClientContribution>) {
+        let mut asked: Vec<ClientContribution> =
+            self.client_totals().into_iter().filter(|totals| totals.asked > 0).collect();
         asked.sort_by(|a, b| {
             a.aggregated_fraction().unwrap_or(0.0).total_cmp(&b.aggregated_fraction().unwrap_or(0.0))
         });
-        if asked.first().and_then(ClientTotals::aggregated_fraction).is_none_or(|served| served >= 1.0) {
+        if asked.first().and_then(ClientContribution::aggregated_fraction).is_none_or(|served| served >= 1.0)
+        {
             return (Vec::new(), Vec::new());
         }
         let others = asked.split_off(asked.len().div_ceil(10));
@@ -306,7 +294,7 @@ pub(crate) fn all_runs<'a>(all: &'a [Series<'a>]) -> impl Iterator<Item = (&'a S
 }
 
 /// Returns the mean accuracy over the clients for which it was measured.
-pub(crate) fn mean_client_accuracy(clients: &[ClientTotals]) -> Option<f64> {
+pub(crate) fn mean_client_accuracy(clients: &[ClientContribution]) -> Option<f64> {
     mean(clients.iter().filter_map(|totals| totals.accuracy)).map(|mean| mean.value)
 }
 
@@ -380,8 +368,9 @@ mod tests {
         let federated = all.iter().find(|row| row.is_federated()).unwrap();
         let (worst, others) = federated.split_least_aggregated();
         assert_eq!((worst.len(), others.len()), (10, 90));
-        let served = |clients: &[ClientTotals]| {
-            clients.iter().filter_map(ClientTotals::aggregated_fraction).sum::<f64>() / clients.len() as f64
+        let served = |clients: &[ClientContribution]| {
+            clients.iter().filter_map(ClientContribution::aggregated_fraction).sum::<f64>()
+                / clients.len() as f64
         };
         assert!(served(&worst) < served(&others));
     }

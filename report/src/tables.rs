@@ -5,13 +5,11 @@
 
 use windlass_common::metric::{ACCURACY, AUC, LOG_LOSS, LOSS, Metric};
 
-use crate::data::{Comparison, Cost, EvaluationSet, Outcome, RunResult};
+use crate::data::{ClientContribution, Comparison, Cost, EvaluationSet, Outcome, RunResult};
 use crate::format::{Unit, format_mean, format_value, percent, with_commas};
 use crate::metric::{describe_goal, format_metric, metric_label, unit_of};
 use crate::privacy;
-use crate::series::{
-    ClientTotals, MISSING, Series, all_runs, describe_outcome, mean_client_accuracy, series,
-};
+use crate::series::{MISSING, Series, all_runs, describe_outcome, mean_client_accuracy, series};
 use crate::settings::collect_settings;
 use crate::sites::sites_table;
 use crate::statistics::mean;
@@ -247,10 +245,10 @@ fn lost_updates_table(comparison: &Comparison, all: &[Series]) -> Option<Table> 
 /// These columns are empty in the rows that are not federated.
 fn add_client_columns(table: &mut TableBuilder<&Series>, all: &[Series]) {
     let clients = Vec::from_iter(all.iter().map(Series::client_totals));
-    let total = |row: &Series, count: fn(&ClientTotals) -> u64| {
+    let total = |row: &Series, count: fn(&ClientContribution) -> u64| {
         row.is_federated().then(|| clients[row.index].iter().map(count).sum::<u64>())
     };
-    let requested = |row: &Series| total(row, |client| client.requested);
+    let requested = |row: &Series| total(row, |client| client.asked);
     let fraction =
         |count| move |row: &Series| Some(percent(total(row, count)? as f64 / requested(row)? as f64));
     table.add(Column::right("abandoned rounds", 0), |row| {
@@ -262,7 +260,7 @@ fn add_client_columns(table: &mut TableBuilder<&Series>, all: &[Series]) {
     table.add(Column::right("aggregated", 0), fraction(|client| client.aggregated));
     table.add(Column::right("late", 2), fraction(|client| client.late));
     table.add(Column::right("dropped", 0), fraction(|client| client.dropped));
-    table.add(Column::right("unfinished", 2), fraction(ClientTotals::unfinished));
+    table.add(Column::right("unfinished", 2), fraction(ClientContribution::unfinished));
     table.add(Column::right("never aggregated", 1), |row| {
         row.is_federated()
             .then(|| format!("{} of {}", row.never_aggregated_count(), clients[row.index].len()))

@@ -4,15 +4,16 @@ use super::axis::{Axis, Scale, extent};
 use super::canvas::{Canvas, Drawing, Figure, TextAnchor, line, rectangle_path, text};
 use super::legend::{marker, marker_entry, series_color, swatch_entry};
 use super::plot::{Plot, YAxis};
+use crate::data::ClientContribution;
 use crate::format::{compact_number, count_tick, ellipsize};
-use crate::series::{ClientTotals, Series};
+use crate::series::Series;
 
 /// A function that reads an update count from a client's totals.
-type CountGetter = fn(&ClientTotals) -> u64;
+type CountGetter = fn(&ClientContribution) -> u64;
 
 /// Draws the outcomes of each client's updates, if any mode is federated.
 pub(crate) fn contributions_figure(all: &[Series]) -> Option<Figure> {
-    let strips: Vec<(&Series, Vec<ClientTotals>)> =
+    let strips: Vec<(&Series, Vec<ClientContribution>)> =
         all.iter().filter(|row| row.is_federated()).map(|row| (row, row.client_totals())).collect();
     let first = series_color(strips.first()?.0);
     let swatch =
@@ -27,13 +28,13 @@ pub(crate) fn contributions_figure(all: &[Series]) -> Option<Figure> {
     Some(Figure::new("Update outcomes per client", legend, caption.to_owned(), draw))
 }
 
-fn draw_strips(canvas: &Canvas, strips: &[(&Series, Vec<ClientTotals>)]) -> Drawing {
+fn draw_strips(canvas: &Canvas, strips: &[(&Series, Vec<ClientContribution>)]) -> Drawing {
     let (left, right) = (canvas.wide_or_narrow(46.0, 38.0), canvas.width - 16.0);
     let (above, height, gap) = (22.0, canvas.wide_or_narrow(76.0, 64.0), 14.0);
     let client_totals = || strips.iter().flat_map(|(_, client_totals)| client_totals);
     let last = client_totals().map(|totals| totals.client).max().unwrap_or(0);
     let updates_max = client_totals()
-        .map(|totals| totals.requested.max(totals.aggregated + totals.late + totals.dropped))
+        .map(|totals| totals.asked.max(totals.aggregated + totals.late + totals.dropped))
         .max()
         .unwrap_or(0);
     let x = Axis::new(Scale::Linear, 0.0, last as f64 + 1.0, left, right);
