@@ -61,25 +61,15 @@ fn client_table(run: &LiveRun, view: &View) -> String {
     };
     let rows = clients.iter().map(|client| {
         [
-            Cell::text(&client.name),
-            Cell::count(client.class_counts.iter().copied().reduce(u64::saturating_add)),
-            Cell::count(Some(client.used)),
-            Cell::count(Some(client.late)),
-            Cell::count(Some(client.dropped)),
-            Cell::number(Unit::Loss, client.loss),
-            Cell::optional(Unit::Fraction, client.accuracy),
-            Cell::text(&largest_classes(client)),
+            ("client", Cell::text(&client.name)),
+            ("examples", Cell::count(client.class_counts.iter().copied().reduce(u64::saturating_add))),
+            ("aggregated", Cell::count(Some(client.used))),
+            ("late", Cell::count(Some(client.late))),
+            ("dropped out", Cell::count(Some(client.dropped))),
+            ("last loss", Cell::number(Unit::Loss, client.loss)),
+            ("accuracy", Cell::optional(Unit::Fraction, client.accuracy)),
+            ("largest classes", Cell::text(&largest_classes(client))),
         ]
     });
-    let heads = [
-        "client",
-        "examples",
-        "aggregated",
-        "late",
-        "dropped out",
-        "last loss",
-        "accuracy",
-        "largest classes",
-    ];
-    table("Clients", heads, rows, &format!("The table lists {}.", describe_shown_clients(run))) + &pages
+    table("Clients", rows, &format!("The table lists {}.", describe_shown_clients(run))) + &pages
 }

@@ -22,12 +22,14 @@ enum CurveSource<'a> {
 /// Renders the charts, events and saved models on a run's overview page.
 pub(super) fn sections(run: &LiveRun, view: &View) -> Vec<Section> {
     let row = |mark: &EventMarker| {
-        let at = Cell::number(Unit::Duration, Some(mark.position.at_s));
-        [at, Cell::with_dot(mark.kind, mark.kind), Cell::wrapping_text(&mark.what)]
+        [
+            ("time", Cell::number(Unit::Duration, Some(mark.position.at_s))),
+            ("type", Cell::with_dot(mark.kind, mark.kind)),
+            ("event", Cell::wrapping_text(&mark.what)),
+        ]
     };
     let rows = run.marks.iter().rev().map(row);
-    let events =
-        table("Events", ["time", "type", "event"], rows, "These events are also marked in the charts.");
+    let events = table("Events", rows, "These events are also marked in the charts.");
     [
         charts(&[run], &run.marks, view),
         vec![Section::new("events", events), saved_models_section(run, Tab::Run)],
@@ -92,11 +94,18 @@ pub(super) fn charts(runs: &[&LiveRun], marks: &[EventMarker], view: &View) -> V
 
 /// Renders the table of saved global models, with download links.
 pub(super) fn saved_models_section(run: &LiveRun, tab: Tab) -> Section {
+    let [metric, accuracy] =
+        [metric_label(&run.metric), ACCURACY].map(|name| format!("{} {name}", evaluation_set(&[run])));
     let rows = run.models.iter().map(|model| {
         let link = Cell::link(&format!("{}/models/{}", run_url(tab.root(), run), model.file), &model.file);
         let value =
             Cell::optional(unit_of(&run.metric), model.metric_value.filter(|_| run.metric.name != ACCURACY));
-        [link, Cell::bytes(Some(model.bytes)), value, Cell::optional(Unit::Fraction, model.accuracy)]
+        [
+            ("download", link),
+            ("size", Cell::bytes(Some(model.bytes))),
+            (metric.as_str(), value),
+            (accuracy.as_str(), Cell::optional(Unit::Fraction, model.accuracy)),
+        ]
     });
     let note = match run.study {
         Some(_) => "",
@@ -104,9 +113,7 @@ pub(super) fn saved_models_section(run: &LiveRun, tab: Tab) -> Section {
             "With --keep all, the model of every round or evaluation is saved in the run's models/ directory."
         }
     };
-    let [metric, accuracy] =
-        [metric_label(&run.metric), ACCURACY].map(|name| format!("{} {name}", evaluation_set(&[run])));
-    Section::new("models", table("Saved models", ["download", "size", &metric, &accuracy], rows, note))
+    Section::new("models", table("Saved models", rows, note))
 }
 
 fn points(run: &LiveRun, source: CurveSource, view: &View) -> Vec<(f64, f64)> {

@@ -84,21 +84,20 @@ impl Cell {
 }
 
 /// Renders a table with a title and a note, or returns an empty string if there are no rows. A column of
-/// [`Cell::optional`] without any value is omitted.
-pub(super) fn table<const N: usize>(
+/// [`Cell::optional`] without any value is omitted. Each cell comes with the heading of its column.
+pub(super) fn table<'a, const N: usize>(
     title: &str,
-    headings: [&str; N],
-    rows: impl Iterator<Item = [Cell; N]>,
+    rows: impl Iterator<Item = [(&'a str, Cell); N]>,
     note: &str,
 ) -> String {
     let rows = Vec::from_iter(rows);
-    if rows.is_empty() {
-        return String::new();
-    }
-    let shown = Vec::from_iter((0..N).filter(|&column| rows.iter().any(|cells| cells[column].has_value)));
+    let Some(first) = rows.first() else { return String::new() };
+    let shown = Vec::from_iter((0..N).filter(|&column| rows.iter().any(|cells| cells[column].1.has_value)));
     let headings: String =
-        shown.iter().map(|&column| format!("<th scope=\"col\">{}</th>", escape(headings[column]))).collect();
-    let row = |cells: &[Cell; N]| String::from_iter(shown.iter().map(|&column| cells[column].html.as_str()));
+        shown.iter().map(|&column| format!("<th scope=\"col\">{}</th>", escape(first[column].0))).collect();
+    let row = |cells: &[(&str, Cell); N]| {
+        String::from_iter(shown.iter().map(|&column| cells[column].1.html.as_str()))
+    };
     let rows: String = rows.iter().map(|cells| format!("<tr>{}</tr>", row(cells))).collect();
     format!(
         "<h3>{title}</h3><div class=\"scroll\" tabindex=\"0\" role=\"region\" aria-label=\"{title}\"><table><thead><tr>{headings}\

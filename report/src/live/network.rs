@@ -44,15 +44,16 @@ pub(super) fn sections(run: &LiveRun, view: &View) -> Vec<Section> {
         [coordinator_node(run)].into_iter().chain(shards).chain(workers.iter().map(|w| worker_node(w)));
     let nodes = Vec::from_iter(nodes);
     let (nodes, pages) = view.paginate(&nodes);
-    let rows = nodes
-        .iter()
-        .map(|n| [Cell::with_dot(n.health, &n.name), Cell::text(&n.detail), Cell::wrapping_text(&n.state)]);
+    let rows = nodes.iter().map(|n| {
+        [
+            ("process", Cell::with_dot(n.health, &n.name)),
+            ("location or bandwidth", Cell::text(&n.detail)),
+            ("state", Cell::wrapping_text(&n.state)),
+        ]
+    });
     vec![
         Section::new("network", graph.html(None)),
-        Section::new(
-            "nodes",
-            table("Process status", ["process", "location or bandwidth", "state"], rows, "") + &pages,
-        ),
+        Section::new("nodes", table("Process status", rows, "") + &pages),
     ]
 }
 

@@ -109,15 +109,14 @@ fn cohort_table(run: &LiveRun) -> String {
         let more = round.asked.saturating_sub(round.cohort.len() as u64);
         let members = round.cohort.iter().map(member).chain((more > 0).then(|| format!("and {more} more")));
         [
-            Cell::count(Some(run.round_number(round.round))),
-            Cell::number(Unit::Duration, round.seconds),
-            Cell::count(Some(round.asked)),
-            Cell::count(Some(round.used)),
-            Cell::count(Some(round.late)),
-            Cell::count(Some(round.lost)),
-            Cell::text(&Vec::from_iter(members).join(", ")),
+            ("round", Cell::count(Some(run.round_number(round.round)))),
+            ("time", Cell::number(Unit::Duration, round.seconds)),
+            ("selected", Cell::count(Some(round.asked))),
+            ("aggregated", Cell::count(Some(round.used))),
+            ("late", Cell::count(Some(round.late))),
+            ("lost", Cell::count(Some(round.lost))),
+            ("clients (weight)", Cell::text(&Vec::from_iter(members).join(", "))),
         ]
     });
-    let heads = ["round", "time", "selected", "aggregated", "late", "lost", "clients (weight)"];
-    table("Recent cohorts", heads, rows, "A client counts as lost if it dropped out or sent no update.")
+    table("Recent cohorts", rows, "A client counts as lost if it dropped out or sent no update.")
 }

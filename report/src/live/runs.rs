@@ -15,27 +15,26 @@ use crate::metric::{describe_metric, format_metric, is_accuracy_or_loss, metric_
 pub fn overview(runs: &[&LiveRun], omitted_count: usize, view: &View) -> Vec<Section> {
     let [metric, accuracy, loss] =
         ["metric", "accuracy", "loss"].map(|name| format!("{} {name}", evaluation_set(runs)));
-    let heads = [
-        "run", "model", "mode", "phase", "progress", &metric, &accuracy, &loss, "steps", "steps/s", "traffic",
-    ];
     let rows = runs.iter().map(|run| {
         let last = run.evaluations.last().cloned().unwrap_or_default();
         let other = run.other_metric();
+        let value = last.metrics.get(&other.name).map(|&value| describe_metric(&other, value));
+        let progress = match &run.study {
+            Some(study) => Cell::text(&study.position()),
+            None => Cell::number(Unit::Fraction, run.progress),
+        };
         [
-            Cell::link(&run_url("./", run), &run.name),
-            Cell::text(model_name(run)),
-            Cell::with_dot(&mode_color(run), &run.mode),
-            Cell::text(&run.phase),
-            match &run.study {
-                Some(study) => Cell::text(&study.position()),
-                None => Cell::number(Unit::Fraction, run.progress),
-            },
-            Cell::optional_text(last.metrics.get(&other.name).map(|&value| describe_metric(&other, value))),
-            Cell::optional(Unit::Fraction, last.accuracy),
-            Cell::number(Unit::Loss, last.loss),
-            Cell::count(Some(run.steps)).only_if(run.shows_steps()),
-            Cell::number(Unit::Count, run.steps_per_s).only_if(run.shows_steps()),
-            Cell::bytes(Some(run.wire_up + run.wire_down)),
+            ("run", Cell::link(&run_url("./", run), &run.name)),
+            ("model", Cell::text(model_name(run))),
+            ("mode", Cell::with_dot(&mode_color(run), &run.mode)),
+            ("phase", Cell::text(&run.phase)),
+            ("progress", progress),
+            (metric.as_str(), Cell::optional_text(value)),
+            (accuracy.as_str(), Cell::optional(Unit::Fraction, last.accuracy)),
+            (loss.as_str(), Cell::number(Unit::Loss, last.loss)),
+            ("steps", Cell::count(Some(run.steps)).only_if(run.shows_steps())),
+            ("steps/s", Cell::number(Unit::Count, run.steps_per_s).only_if(run.shows_steps())),
+            ("traffic", Cell::bytes(Some(run.wire_up + run.wire_down))),
         ]
     });
     let note = if omitted_count == 0 {
@@ -45,7 +44,7 @@ pub fn overview(runs: &[&LiveRun], omitted_count: usize, view: &View) -> Vec<Sec
     };
     let list = match runs.is_empty() {
         true => "<p>No runs yet. Start one with <code>windlass train</code>.</p>".to_owned(),
-        false => table("Runs", heads, rows, &note),
+        false => table("Runs", rows, &note),
     };
     [vec![Section::new("runs", list)], charts(runs, &[], view)].concat()
 }

@@ -33,47 +33,35 @@ pub(super) fn sections(run: &LiveRun) -> Vec<Section> {
 }
 
 fn shard_table(run: &LiveRun) -> String {
-    let heads = [
-        "shard",
-        "server",
-        "standby",
-        "parameters",
-        "version",
-        "queue",
-        "held pushes",
-        "waiting pulls",
-        "update time",
-        "memory",
-    ];
     let rows = run.shards.iter().map(|shard| {
         [
-            Cell::with_dot(&color_class(shard.shard), &shard.shard.to_string()),
-            Cell::count(Some(shard.server)),
-            Cell::count(shard.standby),
-            Cell::count(Some(shard.values)),
-            Cell::count(shard.version),
-            Cell::count(shard.queue),
-            Cell::count(shard.held),
-            Cell::count(shard.parked),
-            Cell::number(Unit::Duration, shard.update_s),
-            Cell::bytes(shard.bytes),
+            ("shard", Cell::with_dot(&color_class(shard.shard), &shard.shard.to_string())),
+            ("server", Cell::count(Some(shard.server))),
+            ("standby", Cell::count(shard.standby)),
+            ("parameters", Cell::count(Some(shard.values))),
+            ("version", Cell::count(shard.version)),
+            ("queue", Cell::count(shard.queue)),
+            ("held pushes", Cell::count(shard.held)),
+            ("waiting pulls", Cell::count(shard.parked)),
+            ("update time", Cell::number(Unit::Duration, shard.update_s)),
+            ("memory", Cell::bytes(shard.bytes)),
         ]
     });
     let note = "Held pushes wait for the other pushes of their step. Waiting pulls are blocked on other workers. Update \
                 time is the mean time a shard needs to process one push.";
-    table("Shards", heads, rows, note)
+    table("Shards", rows, note)
 }
 
 fn embedding_tables(run: &LiveRun) -> String {
     let rows = run.tables.iter().map(|table| {
         [
-            Cell::text(&table_name(&table.name)),
-            Cell::text(&with_commas(table.rows)),
-            Cell::bytes(Some(table.bytes)),
+            ("table", Cell::text(&table_name(&table.name))),
+            ("rows", Cell::text(&with_commas(table.rows))),
+            ("memory", Cell::bytes(Some(table.bytes))),
         ]
     });
     let note = "Memory is summed over all shards. It includes optimizer state and indexes, but not standbys.";
-    table("Embedding tables", ["table", "rows", "memory"], rows, note)
+    table("Embedding tables", rows, note)
 }
 
 fn parameter_count(variable: &VariableSlices<'_>) -> u64 {
@@ -83,7 +71,11 @@ fn parameter_count(variable: &VariableSlices<'_>) -> u64 {
 fn slice_table(run: &LiveRun, variables: &[VariableSlices<'_>]) -> String {
     let rows = variables.iter().flatten().map(|&(shard, slice)| {
         let range = format!("{} to {}", with_commas(slice.start), with_commas(slice.start + slice.values));
-        [Cell::text(&slice.name), Cell::text(&range), Cell::with_dot(&color_class(shard), &shard.to_string())]
+        [
+            ("variable", Cell::text(&slice.name)),
+            ("elements", Cell::text(&range)),
+            ("shard", Cell::with_dot(&color_class(shard), &shard.to_string())),
+        ]
     });
     let is_all = variables.iter().map(parameter_count).sum::<u64>()
         == run.shards.iter().map(|shard| shard.values).sum::<u64>();
@@ -92,7 +84,7 @@ fn slice_table(run: &LiveRun, variables: &[VariableSlices<'_>]) -> String {
     } else {
         "Only the first variables are listed. Run windlass plan --table to see all of them."
     };
-    table("Slices", ["variable", "elements", "shard"], rows, note)
+    table("Slices", rows, note)
 }
 
 fn placement_figure(run: &LiveRun, variables: &[VariableSlices<'_>]) -> String {

@@ -89,16 +89,17 @@ fn site_table(run: &LiveRun, study: &LiveStudy) -> String {
         let others = result.into_iter().flat_map(|result| &result.metrics);
         let others = others.filter(|(name, _)| ![ACCURACY, LOSS, &metric.name].contains(&name.as_str()));
         let others = Vec::from_iter(others.map(|(name, value)| format!("{name} {}", compact_number(*value))));
+        let value = |name: &str| result?.metric(name);
         [
-            Cell::text(name),
-            Cell::text(role),
-            state,
-            Cell::count(result.map(|result| result.round)),
-            Cell::count(result.map(|result| result.examples)),
-            Cell::optional(unit_of(&metric), result.and_then(|result| result.metric(&metric.name))),
-            Cell::optional(Unit::Fraction, result.and_then(|result| result.metric("accuracy"))),
-            Cell::optional(Unit::Loss, result.and_then(|result| result.metric("loss"))),
-            Cell::wrapping_text(&others.join(", ")).only_if(!others.is_empty()),
+            ("site", Cell::text(name)),
+            ("role", Cell::text(role)),
+            ("state", state),
+            ("after round", Cell::count(result.map(|result| result.round))),
+            ("validation examples", Cell::count(result.map(|result| result.examples))),
+            (metric_label(&metric), Cell::optional(unit_of(&metric), value(&metric.name))),
+            ("accuracy", Cell::optional(Unit::Fraction, value(ACCURACY))),
+            ("loss", Cell::optional(Unit::Loss, value(LOSS))),
+            ("other metrics", Cell::wrapping_text(&others.join(", ")).only_if(!others.is_empty())),
         ]
     };
     let rows = study
@@ -106,20 +107,9 @@ fn site_table(run: &LiveRun, study: &LiveStudy) -> String {
         .iter()
         .map(|site| row(&site.name, site.role, state_cell(site.state), site.validation.as_ref()));
     let mean = study.mean.iter().map(|mean| row("weighted mean", "", Cell::text(""), Some(mean)));
-    let heads = [
-        "site",
-        "role",
-        "state",
-        "after round",
-        "validation examples",
-        metric_label(&metric),
-        "accuracy",
-        "loss",
-        "other metrics",
-    ];
     let note = describe_worst_site(study, &run.metric)
         .unwrap_or_else(|| format!("No site has reported a validation {} yet.", metric_label(&run.metric)));
-    table("Sites", heads, rows.chain(mean), &note)
+    table("Sites", rows.chain(mean), &note)
 }
 
 /// Names the worst site among those in the mean, by the run's metric, or else by accuracy or loss.
@@ -138,12 +128,14 @@ fn describe_worst_site(study: &LiveStudy, metric: &Metric) -> Option<String> {
 
 fn combiner_table(study: &LiveStudy) -> String {
     let rows = study.combiners.iter().map(|combiner| {
-        let [trainers, validators] =
-            [combiner.trainers, combiner.validators].map(|count| Cell::count(Some(count)));
-        [Cell::text(&combiner.name), state_cell(&combiner.state), trainers, validators]
+        [
+            ("name", Cell::text(&combiner.name)),
+            ("state", state_cell(&combiner.state)),
+            ("active trainers", Cell::count(Some(combiner.trainers))),
+            ("active validators", Cell::count(Some(combiner.validators))),
+        ]
     });
-    let heads = ["name", "state", "active trainers", "active validators"];
-    table("Server and combiners", heads, rows, "Each row counts the sites that are connected directly to it.")
+    table("Server and combiners", rows, "Each row counts the sites that are connected directly to it.")
 }
 
 fn state_cell(state: &str) -> Cell {

@@ -78,41 +78,25 @@ pub(super) fn describe_blocking(worker: &LiveWorker) -> String {
 
 fn worker_table(run: &LiveRun, view: &View) -> String {
     let (workers, pages) = view.paginate(&run.workers);
-    let heads = [
-        "worker",
-        "site",
-        "state",
-        "clock",
-        "staleness",
-        "steps/s",
-        "sent",
-        "received",
-        "round trip",
-        "packet loss",
-        "idle",
-        "clients",
-        "details",
-    ];
     let rows = workers.iter().map(|worker| {
         [
-            Cell::with_dot(&color_class(worker.worker), &worker.worker.to_string()),
-            Cell::optional_text(run.site_name(worker.worker)),
-            Cell::with_dot(health_class(worker), &worker.state),
-            Cell::count(worker.clock).only_if(run.shows_steps()),
-            Cell::number(Unit::Plain, worker.staleness).only_if(run.shows_staleness()),
-            Cell::number(Unit::Count, worker.steps_per_s).only_if(run.shows_steps()),
-            Cell::bytes(worker.bytes_up),
-            Cell::bytes(worker.bytes_down),
-            Cell::optional(Unit::Duration, worker.round_trip_s),
-            Cell::optional(Unit::Fraction, worker.packet_loss),
-            Cell::number(Unit::Fraction, worker.idle_share),
-            Cell::count(worker.clients).only_if(run.study.is_none()),
-            Cell::text(&describe_blocking(worker)),
+            ("worker", Cell::with_dot(&color_class(worker.worker), &worker.worker.to_string())),
+            ("site", Cell::optional_text(run.site_name(worker.worker))),
+            ("state", Cell::with_dot(health_class(worker), &worker.state)),
+            ("clock", Cell::count(worker.clock).only_if(run.shows_steps())),
+            ("staleness", Cell::number(Unit::Plain, worker.staleness).only_if(run.shows_staleness())),
+            ("steps/s", Cell::number(Unit::Count, worker.steps_per_s).only_if(run.shows_steps())),
+            ("sent", Cell::bytes(worker.bytes_up)),
+            ("received", Cell::bytes(worker.bytes_down)),
+            ("round trip", Cell::optional(Unit::Duration, worker.round_trip_s)),
+            ("packet loss", Cell::optional(Unit::Fraction, worker.packet_loss)),
+            ("idle", Cell::number(Unit::Fraction, worker.idle_share)),
+            ("clients", Cell::count(worker.clients).only_if(run.study.is_none())),
+            ("details", Cell::text(&describe_blocking(worker))),
         ]
     });
     let clock = if run.shows_steps() { "Clock is the number of completed steps. " } else { "" };
-    table("Workers", heads, rows, &format!("{clock}Idle is the fraction of time not spent computing."))
-        + &pages
+    table("Workers", rows, &format!("{clock}Idle is the fraction of time not spent computing.")) + &pages
 }
 
 fn timeline(run: &LiveRun) -> String {
