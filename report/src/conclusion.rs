@@ -18,9 +18,6 @@ use crate::settings::row_names;
 use crate::statistics::Mean;
 use crate::sweep::{split_by_sweep_value, sweep_lines};
 
-/// A function that reads one quantity from a `Cost`.
-type CostGetter = fn(&Cost) -> f64;
-
 /// A cost by which rows are ranked.
 #[derive(Clone, Copy)]
 struct RankingCriterion {
@@ -30,7 +27,7 @@ struct RankingCriterion {
     noun: &'static str,
     unit: Unit,
     /// Reads the quantity that rows are ranked by.
-    field: CostGetter,
+    field: fn(&Cost) -> f64,
 }
 
 /// Ranks rows by the seconds to reach the target.

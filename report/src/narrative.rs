@@ -209,15 +209,14 @@ fn describe_lost_work(row: &Series) -> Option<String> {
     }
     let runs = pluralize(row.runs().len() as u64, "run");
     let fraction = fraction.map_or(String::new(), |fraction| format!(", {} of the total", percent(fraction)));
-    let mut text = format!("Work lost in {} over {runs}: ", row.label);
+    let lost = format!("Work lost in {} over {runs}", row.label);
     if asked == 0 {
         let noun = if pushes == 1 { "late push" } else { "late pushes" };
-        text.push_str(&format!(
-            "{} {noun} ({}{fraction})",
+        return Some(format!(
+            "{lost}: {} {noun} ({}{fraction}).",
             with_commas(pushes),
             pluralize(wasted, "example")
         ));
-        return Some(text + ".");
     }
     let wasted_note = match wasted {
         0 => String::new(),
@@ -232,12 +231,12 @@ fn describe_lost_work(row: &Series) -> Option<String> {
             )
         }
     };
-    text.push_str(&format!(
-        "of {} requested, {} arrived late and {} never arrived{wasted_note}; {never}",
+    let mut text = format!(
+        "{lost}: of {} requested, {} arrived late and {} never arrived{wasted_note}; {never}",
         pluralize(asked, "update"),
         with_commas(late),
         with_commas(dropped + unfinished),
-    ));
+    );
     let (worst, others) = row.split_least_aggregated();
     if let (Some(worst), Some(others)) = (mean_client_accuracy(&worst), mean_client_accuracy(&others)) {
         text.push_str(&format!(

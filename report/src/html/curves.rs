@@ -261,7 +261,7 @@ fn draw_runs(plot: &mut Plot, one: &SeriesCurves) {
 /// Draws the mean curve with three markers, staggered by row so that they do not overlap.
 fn draw_mean(plot: &mut Plot, SeriesCurves { series, mean, .. }: &SeriesCurves) {
     plot.body += &format!("<g class=\"{}\">\n", series_color(series));
-    plot.draw_line("mean", &dash(series), mean);
+    plot.draw_line("mean", &dash(series.index), mean);
     let (left, right) = plot.x.ends_px();
     let nearest = |fraction: f64| {
         let wanted = left + (right - left) * (fraction + 0.022 * (series.index % 12) as f64);

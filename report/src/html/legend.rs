@@ -28,13 +28,8 @@ pub(crate) fn series_color(row: &Series) -> String {
     format!("c{}", row.color_index % COLOR_COUNT)
 }
 
-/// Returns the SVG attribute for the row's dash pattern.
-pub(crate) fn dash(row: &Series) -> String {
-    nth_dash(row.index)
-}
-
 /// The attribute for one of the dash patterns; the first is a solid line.
-pub(crate) fn nth_dash(index: usize) -> String {
+pub(crate) fn dash(index: usize) -> String {
     match DASH_PATTERNS[index % DASH_PATTERNS.len()] {
         "" => String::new(),
         pattern => format!(" stroke-dasharray=\"{pattern}\""),
@@ -67,7 +62,7 @@ pub(crate) fn line_entry(row: &Series, name: &str) -> LegendEntry {
         &format!(
             "<g class=\"{}\"><path class=\"mean\"{} d=\"M1 7H39\"/>{}</g>",
             series_color(row),
-            dash(row),
+            dash(row.index),
             marker(row, 20.0, 7.0, 4.0)
         ),
         40,

@@ -186,7 +186,7 @@ fn draw_sweep(
         draw_with_gaps(
             &mut plot,
             "mean",
-            &dash(mode.first_row),
+            &dash(mode.first_row.index),
             marks.iter().map(|mark| Some((*mark)?.mean)),
         );
         for (index, mark) in marks.iter().enumerate().filter_map(|(index, mark)| Some((index, (*mark)?))) {

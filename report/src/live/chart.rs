@@ -6,7 +6,7 @@ use super::view::{View, XAxis};
 use crate::format::{compact_number, count_tick};
 use crate::html::axis::{Scale, extent};
 use crate::html::canvas::{Canvas, Drawing, Figure, line};
-use crate::html::legend::{LegendEntry, nth_dash, swatch_entry};
+use crate::html::legend::{LegendEntry, dash, swatch_entry};
 use crate::html::plot::{Plot, YAxis};
 use crate::html::{escape, px};
 
@@ -88,7 +88,7 @@ impl LineChart<'_> {
         for (i, one) in lines.iter().enumerate() {
             let Some(&last) = one.points.last() else { continue };
             plot.body += &format!("<g class=\"{}\" data-of=\"{}\">", one.color, escape(&one.name));
-            plot.draw_line("mean", &dash(lines, i), &one.points);
+            plot.draw_line("mean", &line_dash(lines, i), &one.points);
             plot.draw_dot(last);
             plot.body += "</g>";
         }
@@ -126,11 +126,11 @@ fn downsample(points: &[(f64, f64)], points_max: usize) -> Vec<(f64, f64)> {
 }
 
 /// Returns the SVG attribute for the dash pattern of line `i`.
-fn dash(lines: &[ChartLine], i: usize) -> String {
-    nth_dash(lines[..i].iter().filter(|other| other.color == lines[i].color).count())
+fn line_dash(lines: &[ChartLine], i: usize) -> String {
+    dash(lines[..i].iter().filter(|other| other.color == lines[i].color).count())
 }
 
 fn legend_entry(lines: &[ChartLine], i: usize) -> LegendEntry {
-    let swatch = format!("<path class=\"mean {}\"{} d=\"M1 7H31\"/>", lines[i].color, dash(lines, i));
+    let swatch = format!("<path class=\"mean {}\"{} d=\"M1 7H31\"/>", lines[i].color, line_dash(lines, i));
     LegendEntry { is_toggle: true, ..swatch_entry(&swatch, 32, &lines[i].name) }
 }
