@@ -10,7 +10,9 @@ use windlass_worker::data::{self, BatchBuffer, Data, DataNames};
 use windlass_worker::models::by_name;
 
 use super::dataset::{self, fingerprint};
-use super::family::{Labels, Prediction, Remark, Rows, RunData, SavedModel, TestResults, as_warnings};
+use super::family::{
+    Emit, Labels, Prediction, Remark, Rows, RunData, SavedModel, TestResults, Unlabeled, as_warnings,
+};
 use super::scorer::{ClientSplit, Scorer, all_cores};
 use crate::run_dir::model_file;
 
@@ -18,13 +20,7 @@ use crate::run_dir::model_file;
 const BATCH_SIZE: u32 = 1000;
 
 /// The parameters of a dense model.
-pub(super) struct Classifier(Vec<f32>);
-
-impl Classifier {
-    pub(super) fn load(file: &Path, plan: &Plan) -> Outcome<Self> {
-        model_file::load(file, plan).map(Self)
-    }
-}
+pub(super) struct Classifier(pub(super) Vec<f32>);
 
 impl SavedModel for Classifier {
     fn plan_for_copy(&self, plan: &Plan, path: &Path) -> Option<Plan> {
@@ -68,13 +64,8 @@ impl SavedModel for Classifier {
         None
     }
 
-    fn predict(
-        &self,
-        plan: &Plan,
-        (path, id_column): (&Path, Option<&str>),
-        remark: Remark,
-        emit: &mut dyn FnMut(Option<&String>, Prediction<'_>),
-    ) -> Outcome<()> {
+    fn predict(&self, plan: &Plan, rows: Unlabeled<'_>, remark: Remark, emit: Emit<'_>) -> Outcome<()> {
+        let (path, id_column) = rows;
         if plan.data.schema.features.is_empty() {
             let message = format!("the run {} was not trained on a CSV file with named columns", plan.name);
             return Err(Failure::new(Exit::Input, message)

@@ -132,6 +132,11 @@ pub enum Labels {
 /// Shows a note or a warning to the user.
 pub type Remark = fn(&str);
 
+/// The path of the rows to predict, and the column that identifies each.
+pub type Unlabeled<'a> = (&'a Path, Option<&'a str>);
+/// Takes a row's id and its prediction.
+pub type Emit<'a> = &'a mut dyn FnMut(Option<&String>, Prediction<'_>);
+
 /// A trained built-in model.
 pub trait SavedModel {
     /// If `path` has the run's training data, the plan with which it is read from there.
@@ -146,18 +151,12 @@ pub trait SavedModel {
     /// The names of a prediction's cells, unless it has the probabilities of the classes.
     fn columns(&self, plan: &Plan) -> Option<&'static [&'static str]>;
 
-    /// Calls `emit` for each row at `path`, with its cell of `id_column`. That begins only once all rows are known to
+    /// Calls `emit` for each of the rows, with its cell of the id column. That begins only once all rows are known to
     /// be valid.
     ///
     /// # Errors
     /// If the rows cannot be read.
-    fn predict(
-        &self,
-        plan: &Plan,
-        rows: (&Path, Option<&str>),
-        remark: Remark,
-        emit: &mut dyn FnMut(Option<&String>, Prediction<'_>),
-    ) -> Outcome<()>;
+    fn predict(&self, plan: &Plan, rows: Unlabeled<'_>, remark: Remark, emit: Emit<'_>) -> Outcome<()>;
 }
 
 /// The labeled rows to evaluate a model on.

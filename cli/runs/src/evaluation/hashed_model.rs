@@ -13,7 +13,7 @@ use windlass_worker::data::hashed::{ExampleSource, Split, indexed_copy};
 use windlass_worker::hashed::Totals;
 use windlass_worker::models::{BatchParameters, HashedModel, SparseBatch};
 
-use super::family::{Prediction, Remark, Rows, SavedModel, TestResults, as_warnings};
+use super::family::{Emit, Prediction, Remark, Rows, SavedModel, TestResults, Unlabeled, as_warnings};
 use crate::run_dir::model_file;
 
 /// A saved model.
@@ -107,13 +107,8 @@ impl SavedModel for TrainedHashed {
         plan.is_regression().then_some(&["prediction"])
     }
 
-    fn predict(
-        &self,
-        plan: &Plan,
-        (path, id_column): (&Path, Option<&str>),
-        remark: Remark,
-        emit: &mut dyn FnMut(Option<&String>, Prediction<'_>),
-    ) -> Outcome<()> {
+    fn predict(&self, plan: &Plan, rows: Unlabeled<'_>, remark: Remark, emit: Emit<'_>) -> Outcome<()> {
+        let (path, id_column) = rows;
         let (is_libsvm, target) =
             plan.hashed().map_or((false, None), |hashed| (hashed.libsvm, hashed.target));
         if id_column.is_some() && is_libsvm {

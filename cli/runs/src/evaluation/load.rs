@@ -13,6 +13,7 @@ use super::hashed::HashedScorer;
 use super::hashed_model::TrainedHashed;
 use super::ratings::RatingScorer;
 use super::recommender::Recommender;
+use crate::run_dir::model_file;
 
 /// Loads the data of a built-in model's plan, or a copy of it at `path`.
 ///
@@ -34,6 +35,6 @@ pub fn load_model(file: &Path, plan: &Plan) -> Outcome<Box<dyn SavedModel>> {
     Ok(match (Family::of_plan(plan), plan.ratings()) {
         (_, Some(schema)) => Box::new(Recommender::load(file, plan, schema.scale)?),
         (Family::Hashed, _) => Box::new(TrainedHashed::load(file, plan)?),
-        _ => Box::new(Classifier::load(file, plan)?),
+        _ => Box::new(Classifier(model_file::load(file, plan)?)),
     })
 }

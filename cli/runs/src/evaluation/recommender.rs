@@ -16,7 +16,7 @@ use windlass_worker::data::ratings::{
 };
 use windlass_worker::models::MatrixFactorization as Mf;
 
-use super::family::{Prediction, Remark, Rows, SavedModel, TestResults, as_warnings};
+use super::family::{Emit, Prediction, Remark, Rows, SavedModel, TestResults, Unlabeled, as_warnings};
 use crate::run_dir::model_file;
 
 /// The parameters of the built-in recommender.
@@ -99,13 +99,8 @@ impl SavedModel for Recommender {
         Some(&["user", "item", "rating"])
     }
 
-    fn predict(
-        &self,
-        plan: &Plan,
-        (path, id_column): (&Path, Option<&str>),
-        remark: Remark,
-        emit: &mut dyn FnMut(Option<&String>, Prediction<'_>),
-    ) -> Outcome<()> {
+    fn predict(&self, plan: &Plan, rows: Unlabeled<'_>, remark: Remark, emit: Emit<'_>) -> Outcome<()> {
+        let (path, id_column) = rows;
         let ((files, columns), mut unknown) = (files_at(path, plan, remark)?, 0);
         let first = RatingReader::open_pairs(&files[0], &columns);
         note_columns(

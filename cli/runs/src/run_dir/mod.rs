@@ -24,14 +24,12 @@ use windlass_common::exit::Exit;
 use windlass_common::ids::WorkerId;
 use windlass_common::plan::{CUSTOM_MODEL, Plan, TEXT_BYTES_MAX};
 use windlass_common::wire::Validation;
+use windlass_process::{Failure, OrExit, Outcome};
 pub use windlass_ps::{
     CHECKPOINTS_DIRECTORY, DECISIONS_FILE, EVENTS_FILE, MODEL_FILE, PLAN_FILE, SUMMARY_FILE,
 };
 
 pub use location::{RunLocation, script_name};
-use windlass_process::Failure;
-use windlass_process::OrExit;
-use windlass_process::Outcome;
 
 /// The sites' results for one model.
 pub type SiteResults = BTreeMap<WorkerId, Validation>;
