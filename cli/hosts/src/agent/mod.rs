@@ -183,12 +183,9 @@ impl Agent {
             1 => std::env::split_paths(&path).any(|directory| directory.join(program).is_file()),
             _ => program.is_file(),
         };
-        let problem = format!(
-            "could not find {} with the PATH {}; hint: activate its environment with `--remote-setup`",
-            program.display(),
-            path.display()
-        );
-        if exists { Ok(()) } else { Err(Failure::usage(problem)) }
+        let problem = format!("could not find {} with the PATH {}", program.display(), path.display());
+        let hint = "activate its environment with `--remote-setup`";
+        if exists { Ok(()) } else { Err(Failure::usage(problem).with_hint(hint)) }
     }
 }
 
