@@ -102,8 +102,9 @@ pub(super) enum Message {
     LeftOut(Vec<(Omission, PathBuf)>),
     /// The first host's files.
     Offer(Vec<FileEntry>),
-    /// `others` were copied by an earlier command, and are not on offer now.
-    Wanted {
+    Wanted(Vec<PathBuf>),
+    /// The reply to the controller's `Sources`. `others` were copied by an earlier command, and are not on offer now.
+    Changed {
         paths: Vec<PathBuf>,
         others: Vec<FileEntry>,
     },

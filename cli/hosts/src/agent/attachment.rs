@@ -145,7 +145,7 @@ async fn deliver(
                 sender.send(Message::Offer(
                     files.iter().filter_map(|file| FileEntry::at(&file.path)).collect(),
                 ));
-                if let Some(Message::Wanted { paths, .. }) = replies.recv().await {
+                if let Some(Message::Wanted(paths)) = replies.recv().await {
                     files::send(&paths, sender).await?;
                 }
                 sender.send(Message::Done);

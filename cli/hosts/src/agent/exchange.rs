@@ -36,7 +36,7 @@ impl Member {
 
     /// Receives the wanted files, and saves each at its target. It reads all of them even after an error.
     async fn fetch(&mut self, targets: &BTreeMap<PathBuf, PathBuf>) -> Outcome<()> {
-        self.sender.send(Message::Wanted { paths: targets.keys().cloned().collect(), others: Vec::new() });
+        self.sender.send(Message::Wanted(targets.keys().cloned().collect()));
         let (mut arriving, mut result) = (None, Ok(()));
         while let Some((message, payload)) = self.replies.recv().await {
             let step = match message {
@@ -142,7 +142,7 @@ impl<'a> Exchange<'a> {
         let files = Vec::from_iter(own.chain(self.gathered.keys().filter_map(|path| FileEntry::at(path))));
         self.shared.extend(files.iter().map(|file| file.path.clone()));
         match member.ask(Message::Offer(files)).await {
-            Some(Message::Wanted { mut paths, .. }) => {
+            Some(Message::Wanted(mut paths)) => {
                 paths.retain(|path| !secrets::is_key(path));
                 files::send(&paths, &member.sender).await
             }

@@ -96,10 +96,7 @@ impl Workspace {
             }
             Message::Offer(files) => {
                 let paths = files.into_iter().filter(|file| self.outputs.wants(file)).map(|file| file.path);
-                peer.send(Message::Wanted {
-                    paths: BTreeSet::from_iter(paths).into_iter().collect(),
-                    others: Vec::new(),
-                });
+                peer.send(Message::Wanted(BTreeSet::from_iter(paths).into_iter().collect()));
             }
             Message::Gather { deleted } => {
                 self.outputs.follow_deletions(&deleted);
@@ -108,7 +105,7 @@ impl Workspace {
                 peer.send(Message::Sources(written.filter_map(with_digest).collect()));
             }
             Message::LeftOut(_) => peer.send(Message::LeftOut(self.outputs.left_out())),
-            Message::Wanted { paths, .. } => {
+            Message::Wanted(paths) => {
                 files::send(&paths, peer).await?;
                 peer.send(Message::Done);
             }
@@ -128,7 +125,7 @@ impl Workspace {
         let others = self.copied.difference(&offered).filter_map(|path| FileEntry::at(path)).collect();
         self.sources = offered.difference(&self.kept).cloned().collect();
         self.copied.extend(offered);
-        Message::Wanted { paths, others }
+        Message::Changed { paths, others }
     }
 
     fn remove(&mut self, paths: &[PathBuf]) -> Outcome<()> {

@@ -110,11 +110,7 @@ impl Follower<'_> {
                 _ = std::io::stdout().write_all(&payload).and_then(|()| std::io::stdout().flush())
             }
             Message::Stderr => _ = std::io::stderr().write_all(&payload),
-            Message::Offer(files) => {
-                self.first
-                    .sender
-                    .send(Message::Wanted { paths: self.downloads.choose(files), others: Vec::new() });
-            }
+            Message::Offer(files) => self.first.sender.send(Message::Wanted(self.downloads.choose(files))),
             Message::File(entry) => self.downloads.begin(entry)?,
             Message::Chunk => self.downloads.add(&payload)?,
             Message::Done => self.first.sender.send(Message::Done),

@@ -224,7 +224,7 @@ async fn set_up(
 async fn upload(job: &Job, login: &mut Login, (sources, outdated): Changes<'_>) -> Outcome<usize> {
     set_aside(login, outdated.to_vec());
     login.sender.send(Message::Keep(sources.written_by(&login.name)));
-    let Message::Wanted { paths, others } = login.ask(Message::Sources(sources.files.clone())).await? else {
+    let Message::Changed { paths, others } = login.ask(Message::Sources(sources.files.clone())).await? else {
         return Err(login.unexpected());
     };
     if !paths.iter().all(|path| job.sources.files.contains_key(path)) {
