@@ -83,6 +83,11 @@ pub(super) fn version_of(host: &str, path: &Path) -> PathBuf {
     path.with_added_extension(format!("from-{host}"))
 }
 
+/// The paths in a directory. An unreadable one has none.
+pub(super) fn children(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path())
+}
+
 /// Reads a file with one entry per line. A missing one is empty.
 pub(super) fn read_list(list: &Path) -> Vec<FileEntry> {
     fs::read_to_string(list)

@@ -4,6 +4,8 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
+use super::files::children;
+
 /// Keys and invitations are much smaller. The limit keeps datasets from being read.
 const KEY_FILE_BYTES_MAX: u64 = 64 << 10;
 /// The end of the PEM header of any kind of private key.
@@ -19,8 +21,7 @@ pub(super) fn is_key(path: &Path) -> bool {
 
 /// Whether this is the directory in which a study or a site has its keys.
 pub(super) fn is_key_directory(path: &Path) -> bool {
-    path.ends_with("private")
-        && fs::read_dir(path).into_iter().flatten().flatten().any(|file| is_key(&file.path()))
+    path.ends_with("private") && children(path).any(|file| is_key(&file))
 }
 
 /// Whether only its owner has access to a file or directory.

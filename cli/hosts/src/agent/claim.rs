@@ -10,6 +10,8 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 use tempfile::NamedTempFile;
 
+use crate::files::children;
+
 const CLAIMS: &str = ".windlass/.claims";
 
 /// Claims the working directory until it is dropped.
@@ -39,7 +41,7 @@ impl Claim {
 /// The command that stops another job whose directory is the working directory, contains it, or is inside it.
 pub(super) fn conflict(job: &str) -> io::Result<Option<String>> {
     let directory = std::env::current_dir()?;
-    for path in fs::read_dir(claims()).into_iter().flatten().flatten().map(|entry| entry.path()) {
+    for path in children(&claims()) {
         let Ok(file) = File::open(&path) else { continue };
         let Ok(record) = serde_json::from_reader::<_, Record>(io::BufReader::new(&file)) else { continue };
         let overlaps = directory.starts_with(&record.directory) || record.directory.starts_with(&directory);

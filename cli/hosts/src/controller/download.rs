@@ -19,12 +19,7 @@ fn ledgers() -> PathBuf {
 
 /// The versions of files that have come from any host.
 pub(super) fn all_downloads() -> HashSet<FileEntry> {
-    fs::read_dir(ledgers())
-        .into_iter()
-        .flatten()
-        .flatten()
-        .flat_map(|ledger| files::read_list(&ledger.path()))
-        .collect()
+    files::children(&ledgers()).flat_map(|ledger| files::read_list(&ledger)).collect()
 }
 
 pub(super) struct Downloads<'a> {

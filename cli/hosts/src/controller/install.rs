@@ -1,6 +1,5 @@
 //! Finds the programs and the Python package for a host that lacks this build, and sends them.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use tempfile::TempDir;
@@ -12,8 +11,9 @@ use windlass_process::{Failure, OrExit, Outcome};
 
 use super::bootstrap::{LAST_MODULE, LAST_PROGRAM};
 use crate::channel::Sender;
+use crate::files::{self, children};
 use crate::message::{FileEntry, Message};
-use crate::{files, selection};
+use crate::selection;
 
 pub(super) const WHEEL_HINT: &str = "run `scripts/wheel.sh` with the same sources on a machine like that host, and pass \
                                      the wheel as `--remote-wheel FILE`";
@@ -146,8 +146,4 @@ fn installed() -> std::io::Result<(PathBuf, Option<PathBuf>)> {
         |package: PathBuf| Some((FileEntry::at(&package.join("_windlass.abi3.so"))?.modified, package));
     let package = packages.filter_map(installed_at).max().map(|(_, package)| package);
     Ok((programs, package))
-}
-
-fn children(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
-    fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path())
 }

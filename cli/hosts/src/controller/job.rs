@@ -15,7 +15,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::inputs;
 use super::install::Wheel;
 use super::sources::Sources;
-use crate::files::relative;
+use crate::files::{children, relative};
 use crate::hardware::hostname;
 use crate::message::LOCALHOST;
 use crate::{HostFlags, HostSpec};
@@ -203,8 +203,7 @@ fn machine_name() -> String {
 
 /// The run directories on this machine that a new run could be named like.
 pub(super) fn existing_runs() -> Vec<PathBuf> {
-    let paths = fs::read_dir(RUNS).into_iter().flatten().flatten().map(|entry| entry.path());
-    paths.filter(|path| path.to_str().is_some() && path.is_dir()).collect()
+    children(Path::new(RUNS)).filter(|path| path.to_str().is_some() && path.is_dir()).collect()
 }
 
 /// The files of the custom aggregation rules among these values of `--aggregate`.
