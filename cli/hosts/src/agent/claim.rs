@@ -14,11 +14,6 @@ use crate::files::children;
 
 const CLAIMS: &str = ".windlass/.claims";
 
-/// Claims the working directory until it is dropped.
-pub(super) struct Claim {
-    _file: NamedTempFile,
-}
-
 #[derive(Serialize, Deserialize)]
 struct Record {
     job: String,
@@ -26,16 +21,15 @@ struct Record {
     stop_command: String,
 }
 
-impl Claim {
-    pub(super) fn new(job: String, stop_command: String) -> io::Result<Self> {
-        let record = Record { job, directory: std::env::current_dir()?, stop_command };
-        DirBuilder::new().recursive(true).mode(0o700).create(claims())?;
-        let mut file = NamedTempFile::new_in(claims())?;
-        // It is locked before it has a record, so that it never looks abandoned.
-        file.as_file().lock()?;
-        file.write_all(&serde_json::to_vec(&record)?)?;
-        Ok(Self { _file: file })
-    }
+/// Claims the working directory until the returned file is dropped.
+pub(super) fn create(job: String, stop_command: String) -> io::Result<NamedTempFile> {
+    let record = Record { job, directory: std::env::current_dir()?, stop_command };
+    DirBuilder::new().recursive(true).mode(0o700).create(claims())?;
+    let mut file = NamedTempFile::new_in(claims())?;
+    // It is locked before it has a record, so that it never looks abandoned.
+    file.as_file().lock()?;
+    file.write_all(&serde_json::to_vec(&record)?)?;
+    Ok(file)
 }
 
 /// The command that stops another job whose directory is the working directory, contains it, or is inside it.

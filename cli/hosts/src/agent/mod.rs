@@ -18,6 +18,7 @@ use std::io;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 
+use tempfile::NamedTempFile;
 use windlass_common::exit::Exit;
 use windlass_process::{Failure, OrExit, Outcome, ShutdownSignals, print};
 use windlass_transport::Identity;
@@ -28,7 +29,6 @@ use super::link::Uplink;
 use super::message::{BUILDS, GREETING, HostInfo, JobSpec, Message};
 use super::scratch::ScratchDirectory;
 use attachment::Attachment;
-use claim::Claim;
 use journal::{Found, Journal};
 use probe::Prober;
 use workspace::Workspace;
@@ -88,7 +88,7 @@ struct Agent {
     workspace: Workspace,
     scratch: ScratchDirectory,
     /// Exists while its job runs, if that is detached.
-    claim: Option<Claim>,
+    claim: Option<NamedTempFile>,
 }
 
 impl Agent {
@@ -143,7 +143,7 @@ impl Agent {
 
     /// Its own claim comes first, so that two commands that start together cannot miss each other.
     fn claim(&mut self, job: &str, stop_command: Option<String>) -> io::Result<Option<String>> {
-        self.claim = stop_command.map(|command| Claim::new(job.to_owned(), command)).transpose()?;
+        self.claim = stop_command.map(|command| claim::create(job.to_owned(), command)).transpose()?;
         let other = claim::conflict(job)?;
         self.claim.take_if(|_| other.is_some());
         Ok(other)
