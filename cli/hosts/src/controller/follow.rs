@@ -124,9 +124,7 @@ impl Follower<'_> {
     async fn reconnect(&mut self) -> Outcome<()> {
         let (job, deadline, mut details) =
             (self.job, self.first.sender.last_heard() + SILENCE_MAX, Vec::new());
-        if !job.is_quiet {
-            remark(&format!("{} does not answer, so this command connects again", job.hosts[0].name));
-        }
+        job.remark(&format!("{} does not answer, so this command connects again", job.hosts[0].name));
         let attempt = async || {
             let mut login = Login::open(job, &job.hosts[0]).await?;
             login.enter(job, &job.hosts[0]).await?;

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use windlass_common::exit::Exit;
-use windlass_process::{Failure, OrExit, Outcome, shell};
+use windlass_process::{Failure, OrExit, Outcome, remark, shell};
 use windlass_ps::aggregator::rule::RuleSource;
 use windlass_runs::run_dir::{RUNS, RunLocation};
 use xxhash_rust::xxh3::xxh3_64;
@@ -162,6 +162,13 @@ impl Job {
             _ if host.name == LOCALHOST => (self.directory.clone(), false),
             Some(directory) => (directory.clone(), false),
             None => (Path::new(&self.machine_name).join(relative(Path::new("/"), &self.directory)), true),
+        }
+    }
+
+    /// Tells the user what is happening, unless the command is quiet.
+    pub(super) fn remark(&self, text: &str) {
+        if !self.is_quiet {
+            remark(text);
         }
     }
 

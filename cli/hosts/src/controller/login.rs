@@ -10,7 +10,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use windlass_common::exit::Exit;
 use windlass_process::warning_names::IGNORE_VARIABLE;
-use windlass_process::{Failure, OrExit, Outcome, remark};
+use windlass_process::{Failure, OrExit, Outcome};
 use windlass_report::format::bytes;
 
 use super::bootstrap::{self, MISSING, SET_UP};
@@ -112,12 +112,10 @@ impl Login {
             } else if let Some(platform) = line.strip_prefix(MISSING) {
                 let build =
                     build.insert(Build::for_host(&name, platform, &job.wheels, job.program.is_some()).await?);
-                if !job.is_quiet {
-                    remark(&format!(
-                        "{name} lacks this build of Windlass, so it gets {}",
-                        bytes(build.bytes() as f64)
-                    ));
-                }
+                job.remark(&format!(
+                    "{name} lacks this build of Windlass, so it gets {}",
+                    bytes(build.bytes() as f64)
+                ));
                 build.send_agent(&mut stdin).await?;
             } else if line.starts_with(GREETING) {
                 break;

@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use futures_util::future::try_join_all;
 use windlass_common::exit::Exit;
 use windlass_common::ids::ServerId;
-use windlass_process::{Failure, OrExit, Outcome, ShutdownSignals, remark, remark_once};
+use windlass_process::{Failure, OrExit, Outcome, ShutdownSignals, remark_once};
 use windlass_report::format::pluralize;
 use windlass_runs::run_dir::{PLAN_FILE, RunLocation};
 use windlass_transport::{Role, RunAuthority};
@@ -51,9 +51,7 @@ async fn attach_or_start(job: &Job, downloads: &mut Downloads<'_>) -> Outcome<Ve
         logins.push(Login::open(job, first).await?);
         logins[0].enter(job, first).await?;
         if follow::attach(job, &mut logins[0], 0).await? {
-            if !job.is_quiet {
-                remark(&format!("attached to the job on {}, whose output so far follows", first.name));
-            }
+            job.remark(&format!("attached to the job on {}, whose output so far follows", first.name));
             return Ok(logins);
         }
     }
@@ -72,8 +70,8 @@ async fn attach_or_start(job: &Job, downloads: &mut Downloads<'_>) -> Outcome<Ve
     downloads.forget(&outdated);
     check_outputs(job, &mut logins[0]).await?;
     start(job, hosts, &mut logins).await?;
-    if job.mode == Mode::Detached && !job.is_quiet {
-        remark(&format!("note: the job continues if this command ends\nhint: {}", follow::DETACHED_HINT));
+    if job.mode == Mode::Detached {
+        job.remark(&format!("note: the job continues if this command ends\nhint: {}", follow::DETACHED_HINT));
     }
     Ok(logins)
 }
@@ -180,15 +178,13 @@ async fn prepare(
     let describe = |(index, listening): (usize, Listening)| {
         let (HostSpec { name, slots, .. }, address) =
             (job.hosts[index].clone(), choose_address(job, index, &listening, &reached));
-        if !job.is_quiet {
-            remark(&format!(
-                "{name} ({}): {}, {} copied to {}",
-                address.as_deref().unwrap_or("not reachable over UDP"),
-                pluralize(slots, "slot"),
-                pluralize(listening.copied as u64, "file"),
-                listening.info.directory.display()
-            ));
-        }
+        job.remark(&format!(
+            "{name} ({}): {}, {} copied to {}",
+            address.as_deref().unwrap_or("not reachable over UDP"),
+            pluralize(slots, "slot"),
+            pluralize(listening.copied as u64, "file"),
+            listening.info.directory.display()
+        ));
         Host { name, slots, address, info: listening.info }
     };
     Ok(listening.into_iter().enumerate().map(describe).collect())
