@@ -91,15 +91,7 @@ impl Gate {
     /// # Errors
     /// If the study's files cannot be read, or the address cannot be bound.
     pub fn open(study: StudyDirectory, plan: String, options: GateOptions) -> Result<Self, StudyError> {
-        let GateOptions {
-            listen,
-            limits,
-            web_certificate,
-            certificate_lifetime,
-            allows_validators,
-            setup,
-            notify,
-        } = options;
+        let GateOptions { listen, limits, web_certificate, .. } = options;
         let (identity, roster) = (study.server()?, study.roster()?);
         let udp = Endpoint::bind(listen, &identity, &limits)?;
         let tunnels =
@@ -107,10 +99,10 @@ impl Gate {
         let (training, to_training) = udp.gated();
         let shared = Arc::new(Shared {
             study,
-            certificate_lifetime,
-            allows_validators,
-            setup,
-            notify,
+            certificate_lifetime: options.certificate_lifetime,
+            allows_validators: options.allows_validators,
+            setup: options.setup,
+            notify: options.notify,
             plan: watch::Sender::new(plan),
             run: roster.current_run().to_owned(),
             run_number: roster.run_number(),
