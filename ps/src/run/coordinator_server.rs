@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow};
-use crossbeam::channel::{self};
+use crossbeam::channel;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{sleep, timeout};
@@ -34,7 +34,7 @@ use crate::coordinator::message::{
 };
 use crate::coordinator::start::{LineageStart, ResumeFrom};
 use crate::coordinator::study_link::{StudyLink, StudyReporter};
-use crate::coordinator::thread::{self};
+use crate::coordinator::thread;
 use crate::run::directory::{self, CHECKPOINTS_DIRECTORY, MODEL_FILE, RunDirectory};
 use crate::run::feature_statistics::pool_feature_statistics;
 use crate::run::loading::while_loading;
