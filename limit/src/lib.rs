@@ -9,7 +9,6 @@
 
 mod cache;
 mod costs;
-mod cpu;
 mod gradient;
 mod timing;
 mod update;
@@ -17,6 +16,5 @@ mod wire;
 
 pub use cache::{CachedCosts, cache_path, load_costs, save_costs};
 pub use costs::{has_limit, links_pushes_per_s, measure, measure_combined_throughput};
-pub use cpu::cpu_time;
-pub use timing::{ExchangeTimes, measure_concurrently};
+pub use timing::{ExchangeTimes, cpu_time, measure_concurrently};
 pub use wire::{PayloadSizes, resident_buffer};
