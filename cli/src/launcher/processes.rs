@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::oneshot;
@@ -12,7 +11,7 @@ use tokio::time::Instant;
 use windlass_common::exit::Exit;
 use windlass_common::ids::{ServerId, WorkerId};
 use windlass_common::plan::Plan;
-use windlass_hosts::{Cluster, FIRST_PORT, PORTS, RemoteHost, UnnamedKeys, host_and_port};
+use windlass_hosts::{FIRST_PORT, PORTS, RemoteHost, UnnamedKeys, host_and_port};
 use windlass_process::{Failure, OrExit, Outcome, allocator_env_vars, shell};
 use windlass_ps::aggregator::rule::RuleSource;
 use windlass_runs::evaluation::family::Family;
@@ -41,19 +40,12 @@ pub(super) struct Processes {
     /// The script that the workers run, if any.
     pub(super) script: Option<Script>,
     node: NodeSpec,
-    cluster: Option<Arc<Cluster>>,
+    options: LaunchOptions,
     programs: Programs,
     /// Whether each step allocates large buffers, for the chunks of collectives or the rows of a batch.
     has_large_messages: bool,
     directory: PathBuf,
-    connect_timeout_s: u64,
-    /// The variables that every process gets.
-    environment: Vec<(OsString, OsString)>,
-    /// Where checkpoints are stored, if not in the run directory.
-    checkpoints: Option<String>,
     rule: Option<RuleSource>,
-    /// As [`LaunchOptions::modules_file`], for the rule.
-    modules_file: Option<PathBuf>,
     /// The address of server 0, once it listens.
     coordinator_address: Option<SocketAddr>,
     /// The first output line of each other server, which has its address.
@@ -82,15 +74,11 @@ impl Processes {
             restarts: Restarts::new(options.restarts),
             script,
             node,
-            cluster: options.cluster.clone(),
+            options: options.clone(),
             has_large_messages: programs.is_script || Family::of_plan(plan).has_large_batches(),
             programs,
             directory: directory.to_owned(),
-            connect_timeout_s: options.connect_timeout_s,
-            environment: options.node.iter().flat_map(Node::environment).collect(),
-            checkpoints: options.checkpoints.clone(),
             rule: None,
-            modules_file: options.modules_file.clone(),
             coordinator_address: None,
             first_lines: BTreeMap::new(),
             discovery: None,
@@ -162,7 +150,7 @@ impl Processes {
 
     /// With `--hosts`, no key may remain on the first host if that crashes.
     fn unname_key(&self, file: PathBuf) -> Outcome<PathBuf> {
-        if self.cluster.is_some() {
+        if self.options.cluster.is_some() {
             self.keys.adopt(&file).or_fail(Exit::System, file.display())?;
         }
         Ok(file)
@@ -178,19 +166,15 @@ impl Processes {
         }
         if let (Role::Worker(worker), Some(script)) = (role, &self.script) {
             let (coordinator, identity) = self.credentials(role)?;
+            let connect_timeout_s = self.options.connect_timeout_s;
             // If the identity cannot be read, the script reports that.
             let own = self.node.identities.get(role).ok().map(|identity| JoinOptions {
                 coordinator: self.node.coordinator.clone(),
                 identity,
-                connect_deadline: Duration::from_secs(self.connect_timeout_s),
+                connect_deadline: Duration::from_secs(connect_timeout_s),
                 patience: Timeouts::default(),
             });
-            let admission = Admission {
-                coordinator,
-                identity,
-                connect_timeout_s: self.connect_timeout_s,
-                is_secure: false,
-            };
+            let admission = Admission { coordinator, identity, connect_timeout_s, is_secure: false };
             script.admit(worker, admission, own, self.children.exit_of(role));
         }
         Ok(())
@@ -254,13 +238,13 @@ impl Processes {
     }
 
     fn remote(&self, role: Role) -> Option<RemoteHost> {
-        self.cluster.as_ref()?.remote(role)
+        self.options.cluster.as_ref()?.remote(role)
     }
 
     /// The coordinator's address and a process's identity file, as seen from that process's host.
     fn credentials(&self, role: Role) -> Outcome<(String, PathBuf)> {
         let identities = &self.node.identities;
-        match (&self.cluster, self.remote(role), self.coordinator_address) {
+        match (&self.options.cluster, self.remote(role), self.coordinator_address) {
             (Some(cluster), Some(host), Some(listening)) => Ok((
                 host_and_port(cluster.address_of(ServerId(0))?, listening.port()),
                 host.lend(&identities.get(role)?),
@@ -272,8 +256,8 @@ impl Processes {
     /// The flags that give a server its address. A restarted server listens where it did before. One that never printed
     /// an address may have found its port in use, so it looks for a port again.
     fn address_flags(&mut self, server: ServerId) -> Outcome<Vec<(&'static str, String)>> {
-        let (role, host) =
-            (Role::Server(server), self.cluster.as_ref().map(|hosts| hosts.address_of(server)).transpose()?);
+        let role = Role::Server(server);
+        let host = self.options.cluster.as_ref().map(|hosts| hosts.address_of(server)).transpose()?;
         let line = self.first_lines.remove(&role).and_then(|mut line| line.try_recv().ok());
         let earlier = self
             .coordinator_address
@@ -297,7 +281,7 @@ impl Processes {
         if role == COORDINATOR {
             add("--plan", self.directory.join(PLAN_FILE).into());
             add("--run-dir", self.directory.clone().into());
-            self.checkpoints.iter().for_each(|location| add("--checkpoints", location.into()));
+            self.options.checkpoints.iter().for_each(|location| add("--checkpoints", location.into()));
             self.rule.iter().for_each(|rule| add("--aggregate", rule.to_string().into()));
         } else {
             add("--coordinator", coordinator.into());
@@ -310,7 +294,7 @@ impl Processes {
             self.node.model_copy.iter().for_each(|file| add("--out", file.into()));
         }
         if is_server || !self.programs.is_custom_worker {
-            add("--connect-timeout", self.connect_timeout_s.to_string().into());
+            add("--connect-timeout", self.options.connect_timeout_s.to_string().into());
             arguments.push("--exit-with-stdin".into());
         }
         if role == COORDINATOR && windlass_ps::has_run_started(&self.directory) {
@@ -321,7 +305,7 @@ impl Processes {
         let environment = allocator_env_vars(self.has_large_messages)
             .iter()
             .map(|(name, value)| (name.into(), value.into()));
-        let modules = self.modules_file.iter().filter(|_| role == COORDINATOR);
+        let modules = self.options.modules_file.iter().filter(|_| role == COORDINATOR);
         let environment = environment.chain(modules.map(|file| (MODULES_VARIABLE.into(), file.into())));
         Ok(Program {
             file: match &host {
@@ -330,9 +314,9 @@ impl Processes {
                 Some(host) => host.installed(if is_server { "windlass-ps" } else { "windlass-worker" }),
             },
             arguments,
-            environment: environment.chain(self.environment.clone()).collect(),
+            environment: environment.chain(self.options.node.iter().flat_map(Node::environment)).collect(),
             host,
-            own_host: self.cluster.as_ref().map(|cluster| cluster.own_name().to_owned()),
+            own_host: self.options.cluster.as_ref().map(|cluster| cluster.own_name().to_owned()),
             ..Program::default()
         })
     }
