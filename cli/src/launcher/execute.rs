@@ -19,7 +19,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::identities::{Identities, roles};
 use super::prepare::PreparedRun;
 use super::processes::Processes;
-use super::rendezvous::NodeSpec;
+use super::rendezvous::{Node, NodeSpec, shared};
 use super::signals::Interrupts;
 use super::supervisor::{Supervisor, until};
 use super::{finish, next_commands};
@@ -29,17 +29,18 @@ impl PreparedRun {
     ///
     /// # Errors
     /// If the run fails or is interrupted. The hint says how to resume it, if that is possible.
-    pub(crate) async fn execute(self, interrupts: &mut Interrupts) -> Outcome<Summary> {
-        let Self { planned, directory, config, options, programs, script, resumed } = self;
+    pub(crate) async fn execute(mut self, interrupts: &mut Interrupts) -> Outcome<Summary> {
+        let (script, resumed) = (self.script.take(), self.resumed.take());
+        let Self { planned, directory, config, options, programs, .. } = &self;
         let (plan, ticks) = (&planned.plan, CpuTicks::now());
         let script_hash = config.workload.script().and_then(hash_sources);
-        finish::write_clients_file(&planned, &directory);
+        finish::write_clients_file(planned, directory);
         let hosts = Vec::from_iter(options.cluster.iter().flat_map(|cluster| cluster.hardware()));
         if hosts.len() > 1 {
             note_small_buffers(plan, hosts.iter().copied());
         }
         let (node_spec, observer) = match &options.node {
-            Some(node) => node.lead(plan, &directory)?,
+            Some(node) => node.lead(plan, directory)?,
             None => all_processes(plan)?,
         };
         let backend: Option<Arc<dyn EvalBackend>> = match &script {
@@ -49,12 +50,12 @@ impl PreparedRun {
             }
             None => planned.data.clone().map(|data| data as _),
         };
-        let processes = Processes::new(plan, node_spec, &directory, programs, script, &options)?
+        let processes = Processes::new(plan, node_spec, directory, programs.clone(), script, options)?
             .with_rule(config.rule_source());
         let evaluations = resumed.as_ref().map(|earlier| earlier.evaluations.clone());
         let earlier = resumed.unwrap_or_default();
         let mut supervisor =
-            Supervisor::new(plan.clone(), processes, observer, backend, &options, evaluations);
+            Supervisor::new(plan.clone(), processes, observer, backend, options, evaluations);
 
         let result = tokio::select! {
             result = supervisor.run(interrupts) => result,
@@ -62,8 +63,8 @@ impl PreparedRun {
                 Err(Failure::new(Exit::Run, "the run reached its time limit").with_kind(FailureKind::TimedOut))
             }
         };
-        if let Some(node) = options.node.as_ref().filter(|_| supervisor.stops_at_checkpoint()) {
-            node.announce_target(&directory)?;
+        if supervisor.stops_at_checkpoint() && options.node.as_ref().is_some_and(Node::shares_directory) {
+            shared::record_target(directory)?;
         }
         supervisor.shut_down(interrupts).await;
         let stolen_cpu_share = ticks.and_then(|before| CpuTicks::now()?.stolen_fraction_since(before));
@@ -97,18 +98,11 @@ impl PreparedRun {
             ..LauncherSummary::default()
         };
         if let Err(failure) = result {
-            let mut failure =
-                finish::record_failure(failure, plan, &directory, &mut outcome, measured, &options);
-            let next = next_commands::hints(&failure, &config, plan, &directory, &outcome, &options);
-            failure.problem.hints.extend(next);
+            let mut failure = finish::record_failure(failure, &self, &mut outcome, measured);
+            failure.problem.hints.extend(next_commands::hints(&failure, &self, &outcome));
             return Err(failure);
         }
-        let is_script = config.workload.script().is_some();
-        interrupts
-            .run_blocking(move || {
-                finish::record_success(&planned, &directory, outcome, measured, &options, is_script)
-            })
-            .await
+        interrupts.run_blocking(move || finish::record_success(&self, outcome, measured)).await
     }
 }
 

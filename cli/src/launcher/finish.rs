@@ -21,6 +21,7 @@ use windlass_runs::run_dir::{
 use windlass_worker::models::EvalMetrics;
 
 use super::options::LaunchOptions;
+use super::prepare::PreparedRun;
 use super::supervisor::RunOutcome;
 use super::{json_lines, limit};
 use crate::config::Planned;
@@ -39,13 +40,11 @@ pub(super) fn write_clients_file(planned: &Planned, directory: &Path) {
 
 /// Evaluates the final model, saves the best one if that is another, and completes the summary.
 pub(super) fn record_success(
-    planned: &Planned,
-    directory: &Path,
+    run: &PreparedRun,
     mut outcome: RunOutcome,
     measured: LauncherSummary,
-    options: &LaunchOptions,
-    is_script: bool,
 ) -> Outcome<Summary> {
+    let PreparedRun { planned, directory, config, options, .. } = run;
     let (plan, metric) = (&planned.plan, planned.plan.ranking_metric());
     if outcome.stopped_at_checkpoint {
         export_latest_checkpoint(directory, plan)?;
@@ -106,7 +105,7 @@ pub(super) fn record_success(
         summary.launcher.validation = outcome.metrics.record().validation_after(summary.steps);
     }
     summary.launcher.limit = limit::of_run(plan, &summary);
-    if is_script {
+    if config.workload.script().is_some() {
         // The plan holds only a placeholder.
         summary.batch = None;
     }
@@ -130,12 +129,11 @@ pub(super) fn record_success(
 /// Saves the best model and the reason for the failure, and adds where to find them to the error.
 pub(super) fn record_failure(
     mut failure: Failure,
-    plan: &Plan,
-    directory: &Path,
+    run: &PreparedRun,
     outcome: &mut RunOutcome,
     measured: LauncherSummary,
-    options: &LaunchOptions,
 ) -> Failure {
+    let PreparedRun { planned: Planned { plan, .. }, directory, options, .. } = run;
     let record = outcome.metrics.record();
     let is_interrupted = failure.exit == Exit::Interrupted && record.was_interrupted();
     if !is_interrupted && record.end_reason() != Some(&failure.message()) {
@@ -188,19 +186,20 @@ pub(super) fn set_test_metrics(launcher: &mut LauncherSummary, plan: &Plan, metr
 
 fn add_launcher_fields(summary: &mut Summary, measured: LauncherSummary, options: &LaunchOptions) {
     summary.version = Some(crate::args::VERSION.to_owned());
-    let first_step = summary.first_step_us.map(|us| UNIX_EPOCH + Duration::from_micros(us));
     // The first step of a resumed run precedes this launch.
-    let startup = first_step.and_then(|first_step| first_step.duration_since(options.started).ok());
-    summary.launcher =
-        LauncherSummary { launch_to_first_step_s: startup.map(|time| time.as_secs_f64()), ..measured };
+    let launch_to_first_step_s = seconds_since_launch(summary.first_step_us, options);
+    summary.launcher = LauncherSummary { launch_to_first_step_s, ..measured };
 }
 
 fn add_times(summary: &mut Summary, record: &RunRecord, options: &LaunchOptions) {
-    let ready = record.started_us().map(|us| UNIX_EPOCH + Duration::from_micros(us));
+    summary.launcher.seconds = Some(record.seconds());
     // A resumed run was ready before this launch.
-    let startup = ready.and_then(|ready| ready.duration_since(options.started).ok());
-    (summary.launcher.seconds, summary.launcher.startup_s) =
-        (Some(record.seconds()), startup.map(|it| it.as_secs_f64()));
+    summary.launcher.startup_s = seconds_since_launch(record.started_us(), options);
+}
+
+fn seconds_since_launch(at_us: Option<u64>, options: &LaunchOptions) -> Option<f64> {
+    let at = UNIX_EPOCH + Duration::from_micros(at_us?);
+    Some(at.duration_since(options.started).ok()?.as_secs_f64())
 }
 
 /// Adds why the launcher has ended the run to its log, which outlasts the summary if the run is resumed.

@@ -1,26 +1,19 @@
 //! Suggests the commands that resume a run, or start it over.
 
 use std::ffi::OsString;
-use std::path::Path;
 
 use windlass_common::exit::{Exit, FailureKind};
 use windlass_common::plan::Plan;
 use windlass_process::{Failure, shell};
 
-use super::options::LaunchOptions;
+use super::prepare::PreparedRun;
 use super::supervisor::RunOutcome;
-use crate::config::{RunConfig, lower_lr_flag};
+use crate::config::{Planned, RunConfig, lower_lr_flag};
 
 /// The hint of a run that has failed or was interrupted.
-pub(super) fn hints(
-    failure: &Failure,
-    config: &RunConfig,
-    plan: &Plan,
-    directory: &Path,
-    outcome: &RunOutcome,
-    options: &LaunchOptions,
-) -> Vec<String> {
-    let resume = resume_hint(failure, config, plan, directory, outcome, options);
+pub(super) fn hints(failure: &Failure, run: &PreparedRun, outcome: &RunOutcome) -> Vec<String> {
+    let PreparedRun { planned: Planned { plan, .. }, config, options, .. } = run;
+    let resume = resume_hint(failure, run, outcome);
     let has_lost_script = config.workload.script().is_some()
         && outcome.restarts.has_lost_process
         && failure.exit == Exit::Run
@@ -73,14 +66,8 @@ fn for_new_run(mut arguments: impl Iterator<Item = OsString>, seed: Option<u64>)
 }
 
 /// How to resume a run, unless it would fail in the same way.
-fn resume_hint(
-    failure: &Failure,
-    config: &RunConfig,
-    plan: &Plan,
-    directory: &Path,
-    outcome: &RunOutcome,
-    options: &LaunchOptions,
-) -> Option<String> {
+fn resume_hint(failure: &Failure, run: &PreparedRun, outcome: &RunOutcome) -> Option<String> {
+    let PreparedRun { planned: Planned { plan, .. }, directory, config, options, .. } = run;
     if options.is_compared {
         return Some("run the same command again to reuse the finished runs".to_owned());
     }

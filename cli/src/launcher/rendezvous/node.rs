@@ -15,7 +15,6 @@ use windlass_transport::{CONGESTION_CONTROL_VARIABLE, CongestionControl, Identit
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::rank::{LocalRank, Rank};
-use super::shared;
 use crate::launcher::identities::{self, Identities};
 
 /// How the ranks of a run find each other.
@@ -165,11 +164,6 @@ impl Node {
         };
         let spec = self.spec(directory, cluster.servers, &plan.topology)?;
         Ok((NodeSpec { coordinator: String::new(), data: Some(plan.data.path.clone()), ..spec }, observer))
-    }
-
-    /// Tells the other ranks that the run is about to stop because it has reached its target.
-    pub(crate) fn announce_target(&self, directory: &Path) -> Outcome<()> {
-        if self.shares_directory() { shared::record_target(directory) } else { Ok(()) }
     }
 
     /// The processes of this rank.

@@ -73,7 +73,8 @@ pub(crate) async fn wait_for_failure(run: &Path, launch_id: Option<&str>) -> Fai
     }
 }
 
-pub(super) fn record_target(run: &Path) -> Outcome<()> {
+/// Tells the other ranks that the run is about to stop because it has reached its target.
+pub(crate) fn record_target(run: &Path) -> Outcome<()> {
     run_dir::write_whole(run, TARGET_FILE, "")
 }
 
