@@ -101,6 +101,11 @@ impl Processes {
         self.node.roles.clone()
     }
 
+    /// The roles of the workers on this node.
+    pub(super) fn workers(&self) -> impl Iterator<Item = Role> + use<> {
+        self.roles().into_iter().filter(|role| matches!(role, Role::Worker(_)))
+    }
+
     pub(super) fn directory(&self) -> &Path {
         &self.directory
     }
@@ -188,8 +193,7 @@ impl Processes {
             self.start(exited.role).map_err(|failure| failure.with_details(vec![exited.message()]))?;
         } else {
             // The run rolls back to a checkpoint, so it also needs the workers that had finished or been given up.
-            let workers = self.roles().into_iter().filter(|role| matches!(role, Role::Worker(_)));
-            for role in workers.filter(|&role| !self.children.has(role)).chain([exited.role]) {
+            for role in self.workers().filter(|&role| !self.children.has(role)).chain([exited.role]) {
                 self.restarts.schedule(role, Instant::now());
             }
         }

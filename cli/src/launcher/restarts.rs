@@ -11,7 +11,7 @@ use windlass_transport::Role;
 const DELAY: Duration = Duration::from_millis(200);
 
 /// The restarts of the processes on this node.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Restarts {
     /// The limit for each process.
     pub(super) max: u32,
@@ -25,13 +25,7 @@ pub(super) struct Restarts {
 
 impl Restarts {
     pub(super) fn new(max: u32) -> Self {
-        Self {
-            max,
-            counts: BTreeMap::new(),
-            pending: BTreeMap::new(),
-            has_uncounted: false,
-            has_lost_process: false,
-        }
+        Self { max, ..Self::default() }
     }
 
     /// Counts one more restart of a process and returns its number; `None` if the limit is reached.

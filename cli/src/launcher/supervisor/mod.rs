@@ -121,7 +121,7 @@ impl Supervisor {
         Self {
             options: options.clone(),
             metrics: MetricsWriter::new(processes.directory(), &plan),
-            waiting_workers: processes.roles().into_iter().filter(is_worker).collect(),
+            waiting_workers: processes.workers().collect(),
             needed_again: BTreeSet::new(),
             has_trained: resumed.is_some(),
             monitor: RunMonitor::new(plan.clone(), backend, options.evaluation, resumed.unwrap_or_default()),
@@ -334,8 +334,7 @@ impl Supervisor {
 
     fn on_status(&mut self, status: Status) -> Outcome<()> {
         if !self.waiting_workers.is_empty() {
-            let started =
-                self.processes.roles().into_iter().filter(is_worker).count() - self.waiting_workers.len();
+            let started = self.processes.workers().count() - self.waiting_workers.len();
             let joined = status.workers.iter().filter(|worker| worker.state != WorkerState::Expected).count();
             self.start_workers((joined + STARTING_MAX).saturating_sub(started))?;
         }
@@ -351,7 +350,7 @@ impl Supervisor {
                 self.progress.notice(&message);
             }
             if self.plan.restarts_together() {
-                self.needed_again = self.processes.roles().into_iter().filter(is_worker).collect();
+                self.needed_again = self.processes.workers().collect();
             }
         }
         if status.phase == Phase::Gathering && !self.final_checkpoint.is_pending() {
@@ -503,10 +502,9 @@ impl Supervisor {
     /// are enough for a quorum.
     fn continues_without(&self, role: Role) -> bool {
         let processes = &self.processes;
-        let is_running = |role: Role| is_worker(&role) && processes.children.has(role);
         let has_others = processes.is_multi_node()
             || processes.restarts.next_due().is_some()
-            || processes.roles().into_iter().any(is_running);
+            || processes.workers().any(|worker| processes.children.has(worker));
         is_worker(&role) && self.plan.is_federation() && has_others
     }
 
