@@ -35,4 +35,4 @@ pub(crate) use json_lines::print_summary_line;
 pub(crate) use next_commands::new_run_command;
 pub(crate) use options::{LaunchOptions, OverlapRequest, Start};
 pub(crate) use prepare::{check_target_range, prepare};
-pub(crate) use supervisor::{IncompleteRecord, or_never};
+pub(crate) use supervisor::{IncompleteRecord, can_roll_back, or_never};

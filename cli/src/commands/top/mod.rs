@@ -11,7 +11,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use windlass_common::exit::Exit;
-use windlass_common::plan::{Cadence, Plan};
+use windlass_common::plan::Plan;
 use windlass_common::wire::{Phase, Status, StopReason};
 use windlass_process::{Failure, OrExit, Outcome};
 use windlass_runs::record::RunRecord;
@@ -20,6 +20,7 @@ use windlass_worker::client::ClientError;
 use windlass_worker::observer::{Observer, StatusEvent, StatusStream};
 
 use crate::args::TopFlags;
+use crate::launcher::can_roll_back;
 use crate::launcher::signals::Interrupts;
 use crate::ui::pace::Pace;
 use screen::{Size, render};
@@ -84,12 +85,6 @@ async fn reconnect(flags: &TopFlags, plan: &Plan, cause: ClientError) -> Outcome
     Err(cause).or_fail(Exit::Network, CONNECTION_LOST)
 }
 
-/// Whether the run recovers from a checkpoint when it loses a server.
-fn can_recover(plan: &Plan, last: Option<&Status>) -> bool {
-    let has_checkpoint = last.is_some_and(|status| status.checkpoints.newest.is_some());
-    plan.checkpoints.every != Cadence::Never || has_checkpoint || plan.restarts_together()
-}
-
 /// The state of the command.
 struct Top {
     plan: Plan,
@@ -133,7 +128,7 @@ impl Top {
             };
             // Returning an error drops `self`, which restores the terminal before the error is printed.
             let update = match received {
-                Err(error) if can_recover(&self.plan, last.as_ref()) && !flags.once => {
+                Err(error) if can_roll_back(&self.plan, last.as_ref()) && !flags.once => {
                     disconnect = Some(error);
                     continue;
                 }

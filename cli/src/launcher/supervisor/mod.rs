@@ -37,6 +37,7 @@ use crate::ui::progress::ProgressReporter;
 use final_checkpoint::FinalCheckpoint;
 use monitor::{MonitorEvent, RunMonitor};
 pub(crate) use monitor::{or_never, until};
+pub(crate) use rollback::can_roll_back;
 pub(super) use shutdown::RunOutcome;
 use target::Target;
 

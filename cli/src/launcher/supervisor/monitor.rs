@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
-use windlass_common::plan::{Cadence, Plan};
+use windlass_common::plan::Plan;
 use windlass_common::records::Evaluation;
 use windlass_common::wire::{Phase, Status, WorkerState};
 use windlass_process::Outcome;
@@ -93,10 +93,7 @@ impl RunMonitor {
 
     /// Whether the run can recover a lost server from a standby or a checkpoint.
     pub(super) fn can_recover(&self) -> bool {
-        let latest = self.status.as_ref().and_then(|status| status.checkpoints.newest);
-        // Such a run can always return to its beginning.
-        let has_checkpoint = latest.is_some() || self.plan.restarts_together();
-        self.plan.cluster.replicas > 0 || self.plan.checkpoints.every != Cadence::Never || has_checkpoint
+        self.plan.cluster.replicas > 0 || rollback::can_roll_back(&self.plan, self.status.as_ref())
     }
 
     /// Drops any connections and starts to connect again. The last status is retained.

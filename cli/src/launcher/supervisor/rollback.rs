@@ -1,7 +1,7 @@
 //! Works out what a rollback to a checkpoint loses, and where evaluation continues after it.
 
 use windlass_common::ids::{Examples, Step};
-use windlass_common::plan::{Mode, Plan};
+use windlass_common::plan::{Cadence, Mode, Plan};
 use windlass_common::records::Evaluation;
 use windlass_common::wire::Status;
 
@@ -14,6 +14,13 @@ pub(super) const PROCESS_GROUP_MESSAGE: &str =
 /// Whether the run has rolled back since the status `before`, or has resumed from an earlier launch.
 pub(super) fn has_happened(before: Option<&Status>, now: &Status) -> bool {
     now.checkpoints.lineage > before.map(|status| status.checkpoints.lineage).unwrap_or_default()
+}
+
+/// Whether the run has a checkpoint to return to, or will have one. `last` is its latest status.
+pub(crate) fn can_roll_back(plan: &Plan, last: Option<&Status>) -> bool {
+    let has_checkpoint = last.is_some_and(|status| status.checkpoints.newest.is_some());
+    // A run that restarts together can always return to its beginning.
+    plan.checkpoints.every != Cadence::Never || has_checkpoint || plan.restarts_together()
 }
 
 /// Whether a script takes the steps again that a rollback has undone. It does if it is restarted too, or if the
