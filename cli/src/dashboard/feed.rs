@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use windlass_common::wire::{Phase, Profile, Status, WorkerStatus};
+use windlass_common::wire::{Profile, Status, WorkerStatus};
 use windlass_runs::run_dir::COORDINATOR_FILE;
 use windlass_runs::run_dir::discovery::RunAddress;
 use windlass_worker::observer::{Observer, StatusEvent};
@@ -96,9 +96,7 @@ impl StatusFeed {
             && let Ok(StatusEvent::Status(status)) = statuses.next().await
         {
             let (mut state, at_s) = (self.state.lock(), connected_at.elapsed().as_secs_f64());
-            if status.phase == Phase::Training {
-                state.pace.add(at_s, &status);
-            }
+            state.pace.add(at_s, &status);
             if let Some(profiles) = statuses.profiles() {
                 if state.samples.len() == SAMPLES {
                     state.samples.pop_front();

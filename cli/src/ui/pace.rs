@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use windlass_common::wire::Status;
+use windlass_common::wire::{Phase, Status};
 
 /// Rates are averaged over this many seconds.
 const WINDOW_S: f64 = 5.0;
@@ -33,8 +33,11 @@ pub(crate) struct Rates {
 }
 
 impl Pace {
-    /// Adds a status that was seen at this time, in seconds from any fixed point.
+    /// Adds a status that was seen at this time, in seconds from any fixed point. Only training counts.
     pub(crate) fn add(&mut self, at_s: f64, status: &Status) {
+        if status.phase != Phase::Training {
+            return;
+        }
         let bytes = status.meter.wire_up.saturating_add(status.meter.wire_down);
         let (examples, rounds, steps) = (status.examples.0, status.rounds, status.steps);
         self.samples.push_back(Sample { at_s, examples, rounds, steps, bytes });

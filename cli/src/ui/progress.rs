@@ -90,9 +90,7 @@ impl ProgressReporter {
     }
 
     pub(crate) fn show_status(&mut self, status: &Status) {
-        if status.phase == Phase::Training {
-            self.pace.add(self.started.elapsed().as_secs_f64(), status);
-        }
+        self.pace.add(self.started.elapsed().as_secs_f64(), status);
         for warning in self.new_warnings(status) {
             let warning = format!("warning: {warning}");
             if let Output::Quiet = self.output { remark(&warning) } else { self.notice(&warning) }

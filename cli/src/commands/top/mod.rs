@@ -139,9 +139,7 @@ impl Top {
                     if last.as_ref().is_some_and(|l| l.checkpoints.lineage != status.checkpoints.lineage) {
                         self.pace = Pace::default();
                     }
-                    if status.phase == Phase::Training {
-                        self.pace.add(self.started_at.elapsed().as_secs_f64(), &status);
-                    }
+                    self.pace.add(self.started_at.elapsed().as_secs_f64(), &status);
                     self.record.take_if(|record| record.refresh().is_err());
                     if flags.once {
                         return self.print(&status);
