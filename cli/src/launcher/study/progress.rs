@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use windlass_common::ids::{Step, WorkerId};
-use windlass_common::metric::{ACCURACY, LOSS, Metric};
+use windlass_common::metric::{ACCURACY, LOSS};
 use windlass_common::plan::Plan;
 use windlass_common::records::{Event, OUT_OF_EPOCHS};
 use windlass_common::wire::{Site, Status, Validation};
@@ -31,27 +31,15 @@ pub(super) fn report_waits() -> impl FnMut(&Status) {
 
 /// Turns events into lines of text.
 pub(super) struct Narrator {
+    plan: Plan,
     names: BTreeMap<WorkerId, String>,
-    /// `None` for a combiner, which does not know.
-    rounds: Option<u64>,
-    metric: Option<Metric>,
-    has_aggregator: bool,
-    /// The number by which a private run divides the sum of the updates.
-    population: Option<u32>,
     /// Each site's latest result.
     validations: BTreeMap<WorkerId, Validation>,
 }
 
 impl Narrator {
     pub(super) fn new(plan: &Plan) -> Self {
-        Self {
-            names: BTreeMap::new(),
-            rounds: plan.study_rounds().filter(|_| !plan.is_combiner()),
-            metric: plan.metric.clone(),
-            has_aggregator: !plan.aggregator.is_none(),
-            population: plan.aggregator.privacy.map(|privacy| privacy.population),
-            validations: BTreeMap::new(),
-        }
+        Self { plan: plan.clone(), names: BTreeMap::new(), validations: BTreeMap::new() }
     }
 
     /// The line for an event, if it deserves one. Rounds are counted from 1.
@@ -75,7 +63,7 @@ impl Narrator {
             }
             Event::Abandoned(round) => {
                 // The event does not say whether the aggregator has abandoned the round.
-                let outcome = if self.has_aggregator { "no result" } else { "too few updates" };
+                let outcome = if self.plan.aggregator.is_none() { "too few updates" } else { "no result" };
                 format!("{}: {outcome}, so the model is unchanged", self.round(round.step))
             }
             Event::Rejection { worker, step, why, .. } => {
@@ -102,7 +90,8 @@ impl Narrator {
 
     fn check_population(&self, sites: &[Site]) {
         let count = sites.iter().filter(|site| site.trains()).count();
-        if let Some(population) = self.population.filter(|&population| count > population as usize) {
+        let population = self.plan.aggregator.privacy.map(|privacy| privacy.population);
+        if let Some(population) = population.filter(|&population| count > population as usize) {
             remark_once(&format!(
                 "warning: the study has invited {count} sites, but this private run divides the sum of the updates \
                  by `--sites {population}`, so its steps are too large if more than {population} train \
@@ -117,13 +106,13 @@ impl Narrator {
     }
 
     fn round(&self, Step(step): Step) -> String {
-        format!(
-            "round {}{}",
-            step + 1,
-            self.rounds
-                .filter(|&rounds| step < rounds)
-                .map_or_else(String::new, |rounds| format!("/{rounds}"))
-        )
+        match self.plan.study_rounds() {
+            // A combiner does not know the number of rounds.
+            Some(rounds) if step < rounds && !self.plan.is_combiner() => {
+                format!("round {}/{rounds}", step + 1)
+            }
+            _ => format!("round {}", step + 1),
+        }
     }
 
     /// The accuracy, the loss, and the metric that ranks the models.
@@ -132,15 +121,11 @@ impl Narrator {
             let value = format(mean.metric(name)?);
             Some(format!("{label} {value}{}", self.omissions(name, mean.round)))
         };
-        let ranking = self
-            .metric
-            .clone()
-            .or_else(|| mean.default_metric())
-            .filter(|metric| !is_accuracy_or_loss(metric));
+        let ranking = self.plan.metric.clone().or_else(|| mean.default_metric());
         let parts = [
             describe(ACCURACY, ACCURACY, &percent),
             describe(LOSS, LOSS, &|loss| format!("{loss:.4}")),
-            ranking.and_then(|metric| {
+            ranking.filter(|metric| !is_accuracy_or_loss(metric)).and_then(|metric| {
                 describe(&metric.name, metric_label(&metric), &|value| format_metric(&metric, value))
             }),
         ];
