@@ -85,13 +85,9 @@ pub(crate) async fn serve(
 impl Combiner<'_> {
     /// Enters the current run of the study above, and returns this combiner's plan for it.
     async fn enter_run(&mut self) -> Outcome<Plan> {
-        let upstream = match enter_run_unless_done(&mut self.member).await? {
-            Some(plan) => plan,
-            None => {
-                return run_dir::read_plan(
-                    &run_directory(&self.flags.study, &self.member.state().run).join(PLAN_FILE),
-                );
-            }
+        let Some(upstream) = enter_run_unless_done(&mut self.member).await? else {
+            let directory = run_directory(&self.flags.study, &self.member.state().run);
+            return run_dir::read_plan(&directory.join(PLAN_FILE));
         };
         combiner_plan(&self.name, &upstream, self.flags, self.given)
     }

@@ -108,17 +108,13 @@ impl Trainer {
             self.children.start(ROLE, &program)?;
             let exited = self.children.next_exit().await;
             if exited.status.success() {
-                return self.check_joined();
+                return match self.script() {
+                    Some(script) if !script.has_declared_model() => Err(script.never_joined()),
+                    _ => Ok(()),
+                };
             }
             self.allow_restart(&exited)?;
             sleep(RESTART_DELAY).await;
-        }
-    }
-
-    fn check_joined(&self) -> Outcome<()> {
-        match &self.source {
-            Source::Script(script) if !script.has_declared_model() => Err(script.never_joined()),
-            _ => Ok(()),
         }
     }
 
