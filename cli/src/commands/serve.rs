@@ -1,6 +1,5 @@
 //! Implements `windlass serve`, which starts or resumes one run of a study.
 
-use std::net::Ipv4Addr;
 use std::path::Path;
 
 use windlass_process::{Failure, Outcome, remark};
@@ -46,10 +45,7 @@ pub(super) async fn run(typed: ServeFlags, given: Given) -> Outcome<()> {
     plan.iter().filter(|_| !run.is_resumed).try_for_each(|plan| preparation::create(&run, plan))?;
     run.save()?;
     if flags.dashboard {
-        remark(&format!(
-            "dashboard: {}",
-            dashboard::begin(directory, (Ipv4Addr::LOCALHOST, 0).into(), None).await?
-        ));
+        dashboard::begin_locally(directory).await?;
     }
     match plan {
         Some(plan) => server::serve(study, &run, plan, rule, &mut interrupts).await,

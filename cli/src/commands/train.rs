@@ -1,6 +1,5 @@
 //! Trains one model in the foreground, and prints the result.
 
-use std::net::Ipv4Addr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -73,10 +72,7 @@ pub(super) async fn launch(
         remark(&line);
     }
     if with_dashboard {
-        remark(&format!(
-            "dashboard: {}",
-            dashboard::begin(&directory, (Ipv4Addr::LOCALHOST, 0).into(), None).await?
-        ));
+        dashboard::begin_locally(&directory).await?;
     }
     let data = run.planned.data.clone();
     let summary = run.execute(interrupts).await?;

@@ -14,11 +14,11 @@ mod sites;
 mod trace;
 mod viewer;
 
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 
 use windlass_common::exit::Exit;
-use windlass_process::{OrExit, Outcome};
+use windlass_process::{OrExit, Outcome, remark};
 
 use access::Access;
 pub(crate) use export::export_tensorboard;
@@ -26,6 +26,16 @@ use registry::RunRegistry;
 pub(crate) use sites::state as site_state;
 pub(crate) use trace::export_trace;
 pub(crate) use viewer::Viewer;
+
+/// Serves `root` on a free local port alongside a run, and prints the URL.
+///
+/// # Errors
+/// As [`begin`].
+pub(crate) async fn begin_locally(root: &Path) -> Outcome<()> {
+    let url = begin(root, (Ipv4Addr::LOCALHOST, 0).into(), None).await?;
+    remark(&format!("dashboard: {url}"));
+    Ok(())
+}
 
 /// Starts serving `root`, a run directory or a directory of runs, in the background. Returns the URL to open.
 ///
