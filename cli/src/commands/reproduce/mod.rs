@@ -4,7 +4,7 @@ mod tables;
 
 use serde_json::json;
 use windlass_common::exit::Exit;
-use windlass_process::{Failure, OrExit, Outcome};
+use windlass_process::{OrExit, Outcome};
 use windlass_report::{Cost, Outcome as RunStatus, confidence_interval};
 use windlass_runs::record::RunRecord;
 use windlass_runs::{ModeName, run_dir};
@@ -37,7 +37,7 @@ struct Trial {
 /// If no cell fits, results cannot be written, or it was interrupted.
 pub(crate) async fn run(flags: ReproduceFlags) -> Outcome<()> {
     let Paper::Mcmahan = flags.paper;
-    let rows = tables::rows(flags.table, flags.rows, &flags.cell).map_err(Failure::usage)?;
+    let rows = tables::rows(flags.table, flags.rows, &flags.cell)?;
     let mut grid = flags.grid.clone();
     grid.sort_by(f64::total_cmp);
     grid.dedup();

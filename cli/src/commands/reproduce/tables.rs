@@ -1,6 +1,8 @@
 //! Lists the cells of the tables of McMahan et al. 2017 ("Communication-Efficient Learning of Deep Networks
 //! from Decentralized Data") that concern MNIST, with the rounds that the paper gives.
 
+use windlass_process::{Failure, Outcome};
+
 use crate::args::Rows;
 
 /// One experiment.
@@ -44,20 +46,21 @@ impl Row {
 }
 
 /// The cells of a table that fit all of the conditions `NAME=VALUE`.
-pub(super) fn rows(table: u32, rows: Rows, conditions: &[String]) -> Result<Vec<Row>, String> {
-    let all = match (table, rows) {
+pub(super) fn rows(table: u32, rows: Rows, conditions: &[String]) -> Outcome<Vec<Row>> {
+    let mut found = match (table, rows) {
         (1, Rows::TwoNn) => by_fraction("2nn", 0.97, 1, &TWO_NN_BY_FRACTION),
         (1, Rows::Cnn) => by_fraction("cnn", 0.99, 5, &CNN_BY_FRACTION),
         (2, _) => by_work("cnn", 0.99, &CNN_BY_WORK),
         (4, _) => by_work("2nn", 0.97, &TWO_NN_BY_WORK),
-        _ => return Err(format!("--table is {table}; hint: use 1, 2 or 4, the tables about MNIST")),
+        _ => {
+            return Err(Failure::usage(format!("--table is {table}"))
+                .with_hint("use 1, 2 or 4, the tables about MNIST"));
+        }
     };
-    let mut found = all;
     for condition in conditions {
         let wrong = || {
-            format!(
-                "invalid `--cell {condition}`; hint: use conditions such as C=0.1, E=1, B=10 or partition=iid"
-            )
+            Failure::usage(format!("invalid `--cell {condition}`"))
+                .with_hint("use conditions such as C=0.1, E=1, B=10 or partition=iid")
         };
         let (name, value) = condition.split_once('=').ok_or_else(wrong)?;
         // Numbers are compared by value, so that 0.10 finds 0.1.
@@ -71,7 +74,7 @@ pub(super) fn rows(table: u32, rows: Rows, conditions: &[String]) -> Result<Vec<
         found.retain(|row| row.value(name).is_some_and(|found| same(&found)));
     }
     match found.is_empty() {
-        true => Err(format!("table {table} has no cell with {}", conditions.join(", "))),
+        true => Err(Failure::usage(format!("table {table} has no cell with {}", conditions.join(", ")))),
         false => Ok(found),
     }
 }
@@ -162,7 +165,7 @@ mod tests {
 
     fn found(table: u32, conditions: &[&str]) -> Result<Vec<Row>, String> {
         let conditions: Vec<String> = conditions.iter().map(|c| (*c).to_owned()).collect();
-        rows(table, Rows::TwoNn, &conditions)
+        rows(table, Rows::TwoNn, &conditions).map_err(|failure| failure.render())
     }
 
     #[test]
