@@ -134,14 +134,11 @@ fn report(flags: &ReproduceFlags, rows: &[Row], found: &[Vec<Trial>]) -> String 
     text += &table(heads, 1, rows.iter().zip(found).map(|(row, trials)| cells(row, trials)));
     text += "\nThe grid:\n";
     for (row, trials) in rows.iter().zip(found) {
-        let each: Vec<String> = trials
-            .iter()
-            .map(|t| match t.rounds() {
-                Some(rounds) => format!("{}: {rounds:.0}", t.lr),
-                None => format!("{}: {}", t.lr, t.problems.join(", ")),
-            })
-            .collect();
-        text += &format!("  {}: {}\n", row.name(), each.join("; "));
+        let each = trials.iter().map(|t| match t.rounds() {
+            Some(rounds) => format!("{}: {rounds:.0}", t.lr),
+            None => format!("{}: {}", t.lr, t.problems.join(", ")),
+        });
+        text += &format!("  {}: {}\n", row.name(), Vec::from_iter(each).join("; "));
     }
     text
 }
@@ -169,21 +166,16 @@ fn cells(row: &Row, trials: &[Trial]) -> [String; 8] {
 }
 
 fn store(flags: &ReproduceFlags, rows: &[Row], found: &[Vec<Trial>]) -> Outcome<()> {
-    let cells: Vec<_> = rows
-        .iter()
-        .zip(found)
-        .map(|(row, trials)| {
-            let rates: Vec<_> = trials
-                .iter()
-                .map(|t| json!({ "rate": t.lr, "seeds": t.costs, "best_accuracy": t.best_accuracy }))
-                .collect();
-            json!({
-                "cell": row.name(), "target": row.target, "rounds_in_paper": row.paper,
-                "rate": best(trials).map(|(t, _)| t.lr), "is_interior": best(trials).map(|(_, is)| is),
-                "rounds": best(trials).and_then(|(t, _)| t.rounds()), "grid": rates,
-            })
-        })
-        .collect();
+    let mut cells = Vec::new();
+    for (row, trials) in rows.iter().zip(found) {
+        let rate = |t: &Trial| json!({ "rate": t.lr, "seeds": t.costs, "best_accuracy": t.best_accuracy });
+        let (best, is_interior) = best(trials).unzip();
+        cells.push(json!({
+            "cell": row.name(), "target": row.target, "rounds_in_paper": row.paper,
+            "rate": best.map(|t| t.lr), "is_interior": is_interior,
+            "rounds": best.and_then(Trial::rounds), "grid": Vec::from_iter(trials.iter().map(rate)),
+        }));
+    }
     let text = serde_json::to_string_pretty(&cells).or_exit(Exit::System)?;
     run_dir::write_whole(&flags.out, &format!("table-{}.json", flags.table), &text)
 }

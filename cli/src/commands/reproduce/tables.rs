@@ -127,36 +127,23 @@ const TWO_NN_BY_WORK: [ByWork; 9] = [
 
 fn by_fraction(model: &'static str, target: f64, epochs: u32, cells: &[ByFraction]) -> Vec<Row> {
     let columns = [(None, "iid"), (Some(10), "iid"), (None, "shards:2"), (Some(10), "shards:2")];
-    let row = |(fraction, rounds): &ByFraction| {
-        let fraction = *fraction;
-        let cell = move |((batch, partition), &paper): ((Option<u32>, &'static str), &Option<u64>)| Row {
-            model,
-            target,
-            fraction,
-            epochs,
-            batch_size: batch,
-            partition,
-            paper,
-        };
-        columns.into_iter().zip(rounds).map(cell).collect::<Vec<_>>()
-    };
-    cells.iter().flat_map(row).collect()
+    let mut rows = Vec::new();
+    for &(fraction, rounds) in cells {
+        for ((batch_size, partition), paper) in columns.into_iter().zip(rounds) {
+            rows.push(Row { model, target, fraction, epochs, batch_size, partition, paper });
+        }
+    }
+    rows
 }
 
 fn by_work(model: &'static str, target: f64, cells: &[ByWork]) -> Vec<Row> {
-    let row = |&(epochs, batch, rounds): &ByWork| {
-        let cell = move |(partition, rounds): (&'static str, u64)| Row {
-            model,
-            target,
-            fraction: 0.1,
-            epochs,
-            batch_size: batch,
-            partition,
-            paper: Some(rounds),
-        };
-        ["iid", "shards:2"].into_iter().zip(rounds).map(cell)
-    };
-    cells.iter().flat_map(row).collect()
+    let mut rows = Vec::new();
+    for &(epochs, batch_size, rounds) in cells {
+        for (partition, paper) in ["iid", "shards:2"].into_iter().zip(rounds.map(Some)) {
+            rows.push(Row { model, target, fraction: 0.1, epochs, batch_size, partition, paper });
+        }
+    }
+    rows
 }
 
 #[cfg(test)]
