@@ -83,29 +83,22 @@ fn table(plan: &Plan) -> Outcome<String> {
     let (layout, placement) = (plan.layout().or_exit(Exit::Usage)?, plan.placement().or_exit(Exit::Usage)?);
     let mean = layout.total() as f64 / f64::from(placement.shards());
     let widest = layout.variables().iter().map(|v| v.name.len()).max().unwrap_or(0).max("tensor".len());
-    let mut text = format!(
-        "{:>5}  {:>6}  {:<widest$}  {:>27}  {:>13}  {:>13}\n",
-        "shard", "server", "tensor", "range", "parameters", "load / mean"
-    );
+    let line = |[shard, server, tensor, range, parameters, load]: [&str; 6]| {
+        let line =
+            format!("{shard:>5}  {server:>6}  {tensor:<widest$}  {range:>27}  {parameters:>13}  {load:>13}");
+        format!("{}\n", line.trim_end())
+    };
+    let mut text = line(["shard", "server", "tensor", "range", "parameters", "load / mean"]);
     for shard in (0..placement.shards()).map(ShardId) {
-        let server = plan.cluster.server_of(shard).0;
+        let (number, server) = (shard.0.to_string(), plan.cluster.server_of(shard).0.to_string());
         for slice in placement.of_shard(shard) {
             let name = &layout.variables()[slice.variable.index()].name;
             let range = format!("{}..{}", slice.start, slice.start + slice.len);
-            let parameters = with_commas(slice.len);
-            let _ =
-                writeln!(text, "{:>5}  {server:>6}  {name:<widest$}  {range:>27}  {parameters:>13}", shard.0);
+            text += &line([&number, &server, name, &range, &with_commas(slice.len), ""]);
         }
         let parameters = placement.values_of(shard);
-        let load = parameters as f64 / mean;
-        let _ = writeln!(
-            text,
-            "{:>5}  {server:>6}  {:<widest$}  {:>27}  {:>13}  {load:>13.4}",
-            shard.0,
-            "all",
-            "",
-            with_commas(parameters)
-        );
+        let load = format!("{:.4}", parameters as f64 / mean);
+        text += &line([&number, &server, "all", "", &with_commas(parameters), &load]);
     }
     let _ = writeln!(
         text,
