@@ -14,7 +14,7 @@ use windlass_checkpoint::{
 use windlass_common::exit::Exit;
 use windlass_common::layout::Layout;
 use windlass_common::plan::Plan;
-use windlass_process::{Failure, OrExit, Outcome};
+use windlass_process::{Failure, OrExit, Outcome, print, remark};
 use windlass_runs::run_dir::{CHECKPOINTS_DIRECTORY, MODEL_FILE, PLAN_FILE, model_file};
 
 use crate::args::{CheckpointCommand, ExportFlags, VerifyFlags};
@@ -27,9 +27,7 @@ use crate::ui::format::{bytes, pluralize, timestamp, with_commas};
 pub(crate) async fn run(command: CheckpointCommand) -> Outcome<()> {
     match &command {
         CheckpointCommand::Now(flags) => now::run(flags).await,
-        CheckpointCommand::List(place) => {
-            block_in_place(|| windlass_process::print(&table(&open(&place.place)?)?))
-        }
+        CheckpointCommand::List(place) => block_in_place(|| print(&table(&open(&place.place)?)?)),
         CheckpointCommand::Verify(flags) => block_in_place(|| verify(flags)),
         CheckpointCommand::Export(flags) => block_in_place(|| export(flags)),
     }
@@ -38,47 +36,45 @@ pub(crate) async fn run(command: CheckpointCommand) -> Outcome<()> {
 /// Opens the checkpoint store at a location. A run directory resolves to its `checkpoints` subdirectory, or to the
 /// location that the run was given with `--checkpoints`.
 fn open(location: &str) -> Outcome<Arc<dyn Store>> {
+    let open_store = |location: &str| windlass_checkpoint::open(location).map_err(store_failure);
     let path = Path::new(location);
     if location.contains("://") {
-        return windlass_checkpoint::open(location).map_err(store_failure);
+        return open_store(location);
     }
     if !path.is_dir() {
         let problem = if path.exists() { "is not a directory" } else { "does not exist" };
         return Err(Failure::new(Exit::Input, format!("{location} {problem}")));
     }
-    if let Some(external) = windlass_ps::checkpoint_location(path) {
-        return windlass_checkpoint::open(&external).map_err(store_failure);
-    }
     let inner = path.join(CHECKPOINTS_DIRECTORY);
-    if inner.is_dir() {
-        return windlass_checkpoint::open(&inner.display().to_string()).map_err(store_failure);
+    let own = || inner.is_dir().then(|| inner.display().to_string());
+    if let Some(of_run) = windlass_ps::checkpoint_location(path).or_else(own) {
+        return open_store(&of_run);
     }
     if path.join(PLAN_FILE).exists() {
         return Err(Failure::new(Exit::Input, format!("the run in {location} has no checkpoints"))
             .with_hint("train with `--checkpoint-every`, or run `windlass checkpoint now` during training"));
     }
-    let store = windlass_checkpoint::open(location).map_err(store_failure)?;
-    if !list(&*store).map_err(store_failure)?.is_empty() {
-        return Ok(store);
+    let has_checkpoints =
+        |location: &str| Outcome::Ok(!list(&*open_store(location)?).map_err(store_failure)?.is_empty());
+    if has_checkpoints(location)? {
+        return open_store(location);
     }
     // A location that was passed to `--checkpoints` has one subdirectory per run.
     let mut runs = Vec::new();
     for entry in path.read_dir().or_fail(Exit::Input, location)?.flatten() {
         let directory = entry.path();
-        if let (true, Some(name)) = (directory.is_dir(), directory.to_str()) {
-            let store = windlass_checkpoint::open(name).map_err(store_failure)?;
-            if !list(&*store).map_err(store_failure)?.is_empty() {
-                runs.push((name.to_owned(), store));
-            }
+        if let Some(name) = directory.to_str().filter(|_| directory.is_dir())
+            && has_checkpoints(name)?
+        {
+            runs.push(name.to_owned());
         }
     }
-    runs.sort_by(|a, b| a.0.cmp(&b.0));
-    let names: Vec<String> = runs.iter().map(|(name, _)| name.clone()).collect();
-    match runs.len() {
-        0 => Ok(store),
-        1 => Ok(runs.remove(0).1),
+    runs.sort();
+    match &runs[..] {
+        [] => open_store(location),
+        [run] => open_store(run),
         _ => Err(Failure::usage(format!("{location} contains checkpoints of several runs"))
-            .with_hint(format!("pass one of {}", names.join(", ")))),
+            .with_hint(format!("pass one of {}", runs.join(", ")))),
     }
 }
 
@@ -132,7 +128,7 @@ fn verify(flags: &VerifyFlags) -> Outcome<()> {
             Ok(checkpoint) => {
                 let manifest = checkpoint.manifest();
                 let size = bytes(manifest.bytes() as f64);
-                windlass_process::print(&format!(
+                print(&format!(
                     "checkpoint {number} is valid: {}, {size}\n",
                     pluralize(manifest.files.len() as u64, "file")
                 ))?;
@@ -158,10 +154,7 @@ fn complete_numbers(store: &Arc<dyn Store>) -> Outcome<Vec<u64>> {
     for listed in list(&**store).map_err(store_failure)? {
         match listed.condition {
             CheckpointCondition::Unfinished { .. } => {
-                windlass_process::remark(&format!(
-                    "note: skipping {}, which is incomplete",
-                    directory_name(listed.number)
-                ));
+                remark(&format!("note: skipping {}, which is incomplete", directory_name(listed.number)));
             }
             CheckpointCondition::Complete(_) | CheckpointCondition::Damaged(_) => numbers.push(listed.number),
         }
@@ -213,19 +206,20 @@ fn export(flags: &ExportFlags) -> Outcome<()> {
     }
     let final_model = Path::new(&flags.place.place).join(MODEL_FILE);
     if final_model.exists() {
-        windlass_process::remark(&format!(
-            "note: the run has finished, and its final model is {}",
-            final_model.display()
-        ));
+        remark(&format!("note: the run has finished, and its final model is {}", final_model.display()));
     }
     let store = open(&flags.place.place)?;
     let checkpoint = match flags.number {
         Some(number) => open_checkpoint(&store, number).map_err(|damage| damage_failure(&store, &damage))?,
         None => latest_valid(&store)?,
     };
-    let (plan, layout) = write(&store, &checkpoint, &flags.to)?;
+    let (plan, layout) = plan_and_layout(&checkpoint).map_err(|damage| damage_failure(&store, &damage))?;
+    model_file::export(&checkpoint, &plan, &flags.to).map_err(|error| match error {
+        ExportError::Checkpoint(damage) => damage_failure(&store, &damage),
+        error @ ExportError::Write { .. } => Failure::of(Exit::System, error),
+    })?;
     let manifest = checkpoint.manifest();
-    windlass_process::print(&format!(
+    print(&format!(
         "exported checkpoint {} of {} to {}: {}, {}, trained on {}\n",
         manifest.number,
         plan.name,
@@ -236,7 +230,7 @@ fn export(flags: &ExportFlags) -> Outcome<()> {
     ))?;
     if plan.has_tables() {
         let count = pluralize(plan.model.tables.len() as u64, "embedding table");
-        windlass_process::print(&format!("exported {count} to {}\n", tables.display()))?;
+        print(&format!("exported {count} to {}\n", tables.display()))?;
     }
     Ok(())
 }
@@ -244,19 +238,9 @@ fn export(flags: &ExportFlags) -> Outcome<()> {
 fn latest_valid(store: &Arc<dyn Store>) -> Outcome<Checkpoint> {
     let (found, skipped) = windlass_checkpoint::latest_valid(store).map_err(store_failure)?;
     for SkippedCheckpoint { number, reason } in &skipped {
-        windlass_process::remark(&format!("note: skipping checkpoint {number}, which is corrupt: {reason}"));
+        remark(&format!("note: skipping checkpoint {number}, which is corrupt: {reason}"));
     }
     found.ok_or_else(|| no_valid_checkpoint(store, &skipped))
-}
-
-/// Writes a checkpoint's parameters to a model file, and returns its plan and the model's layout.
-fn write(store: &Arc<dyn Store>, checkpoint: &Checkpoint, to: &Path) -> Outcome<(Plan, Layout)> {
-    let (plan, layout) = plan_and_layout(checkpoint).map_err(|damage| damage_failure(store, &damage))?;
-    model_file::export(checkpoint, &plan, to).map_err(|error| match error {
-        ExportError::Checkpoint(damage) => damage_failure(store, &damage),
-        error @ ExportError::Write { .. } => Failure::of(Exit::System, error),
-    })?;
-    Ok((plan, layout))
 }
 
 fn no_valid_checkpoint(store: &Arc<dyn Store>, skipped: &[SkippedCheckpoint]) -> Failure {
