@@ -120,9 +120,7 @@ impl Node {
     /// If this rank has no valid identity.
     pub(crate) fn common_entropy(&self) -> Outcome<Option<u64>> {
         let Rendezvous::Address { identities, .. } = &self.rendezvous else { return Ok(None) };
-        let role = self.main_role();
-        let identity = Identities::Files([(role, find_identity(identities, role)?)].into()).get(role)?;
-        Ok(Some(xxh3_64(identity.authority_der())))
+        Ok(Some(xxh3_64(load_identity(identities, self.main_role())?.authority_der())))
     }
 
     /// The variables that this node's servers and workers need.
@@ -158,9 +156,7 @@ impl Node {
                 let launch_id = self.rank.launch_id.as_deref().unwrap_or_default();
                 identities::share(directory, &plan.name, cluster.servers, cluster.workers_max(), launch_id)?
             }
-            Rendezvous::Address { identities, .. } => {
-                Identity::load(&find_identity(identities, Role::Observer)?).or_exit(Exit::Input)?
-            }
+            Rendezvous::Address { identities, .. } => load_identity(identities, Role::Observer)?,
         };
         let spec = self.spec(directory, cluster.servers, &plan.topology)?;
         Ok((NodeSpec { coordinator: String::new(), data: Some(plan.data.path.clone()), ..spec }, observer))
@@ -219,8 +215,13 @@ pub(crate) fn listen_ip(host: &str) -> IpAddr {
     }
 }
 
+/// Reads the identity of a role from among files and directories.
+pub(super) fn load_identity(paths: &[PathBuf], role: Role) -> Outcome<Identity> {
+    Identity::load(&find_identity(paths, role)?).or_exit(Exit::Input)
+}
+
 /// Finds the identity of a role among files and directories.
-pub(super) fn find_identity(paths: &[PathBuf], role: Role) -> Outcome<PathBuf> {
+fn find_identity(paths: &[PathBuf], role: Role) -> Outcome<PathBuf> {
     for path in paths {
         let file = identities::file(path, role);
         if path.is_dir() && file.exists() {

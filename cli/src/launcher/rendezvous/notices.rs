@@ -12,9 +12,9 @@ use windlass_hosts::{Hardware, host_and_port, hostname, note_small_buffers};
 use windlass_process::remark_once;
 use windlass_runs::run_dir::read_plan;
 use windlass_transport::notices::{PLAN, TARGET_REACHED, UNANSWERED_PREFIX};
-use windlass_transport::{Endpoint, Identity, Limits, Role, TransportError};
+use windlass_transport::{Endpoint, Limits, Role, TransportError};
 
-use super::node::{Node, Rendezvous};
+use super::node::{Node, Rendezvous, load_identity};
 use super::shared::POLL_INTERVAL;
 use crate::config::RunConfig;
 
@@ -100,7 +100,7 @@ fn check_plan(node: &Node, config: &RunConfig, run: &Path, plan: &Plan) {
 /// Any other error is left to the worker, which meets it too.
 async fn probe_coordinator(node: &Node) -> Option<()> {
     let Rendezvous::Address { host, port, identities } = &node.rendezvous else { return None };
-    let identity = Identity::load(&super::node::find_identity(identities, node.main_role()).ok()?).ok()?;
+    let identity = load_identity(identities, node.main_role()).ok()?;
     let (endpoint, server) =
         (Endpoint::client(&identity, &Limits::default()).ok()?, Role::Server(ServerId(0)));
     if let TransportError::Unreachable { address, .. } =
