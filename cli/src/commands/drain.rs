@@ -34,18 +34,13 @@ async fn drain(run: &str, address: &RunAddress, server: ServerId) -> Outcome<Str
     let deadline = Instant::now() + DRAIN_TIMEOUT;
     let (mut has_connected, mut has_requested) = (false, false);
     while Instant::now() < deadline {
-        let mut statuses =
-            match Observer::watch(&address.coordinator, &address.identity, CONNECT_TIMEOUT).await {
-                Ok(statuses) => statuses,
-                // The run closes all connections while it switches to a lineage without the server.
-                Err(_) if has_connected => {
-                    sleep(RECONNECT_INTERVAL).await;
-                    continue;
-                }
-                Err(error) => {
-                    return Err(error).or_fail(Exit::Network, format!("could not connect to run {run}"));
-                }
-            };
+        let connected = Observer::watch(&address.coordinator, &address.identity, CONNECT_TIMEOUT).await;
+        // The run closes all connections while it switches to a lineage without the server.
+        if connected.is_err() && has_connected {
+            sleep(RECONNECT_INTERVAL).await;
+            continue;
+        }
+        let mut statuses = connected.or_fail(Exit::Network, format!("could not connect to run {run}"))?;
         has_connected = true;
         let servers = statuses.plan().cluster.servers;
         if server.0 >= servers {
