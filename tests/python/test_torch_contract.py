@@ -194,14 +194,15 @@ def test_combined_schedulers_reveal_their_parts(optimizer):
 def test_a_replaced_step_satisfies_schedulers_and_gets_unscaled_gradients():
     parameter, seen = nn.Parameter(torch.ones(1)), []
     optimizer, scaler = torch.optim.Adam([parameter], fused=True), torch.amp.GradScaler(DEVICE.type)
-    undo = _patches.replace_step(optimizer, lambda _: seen.append(parameter.grad.item()))
-    with warnings.catch_warnings(action="error"):
+    with (
+        _patches.replaced_step(optimizer, lambda _: seen.append(parameter.grad.item())),
+        warnings.catch_warnings(action="error"),
+    ):
         scheduler = lr_scheduler.StepLR(optimizer, 1)
         scaler.scale(3 * parameter).backward()
         scaler.step(optimizer)
         scheduler.step()
     assert (seen, parameter.item()) == ([3], 1)
-    undo()
     optimizer.step()
     assert seen == [3] and parameter.item() < 1
 

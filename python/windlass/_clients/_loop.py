@@ -12,6 +12,7 @@ from .._runtime import _agreement, _opacus
 from .._runtime._federation import discard_update
 from .._runtime._generators import Generators
 from .._runtime._launcher import Launcher, launcher_if_training
+from .._runtime._replace import replaced
 from .._session import session
 from .._state import _random
 from .._state._devices import may_use_gpus
@@ -87,13 +88,10 @@ class ClientCalls:
         _random.reseed(*self._seeds, 1, *numbers, has_gpus=may_use_gpus())
         self._generators.reseed_keras(1, *numbers)
         is_checked = link.size > 1 and self._count <= max(_agreement.STEPS)
-        session.client_log = functools.partial(log_for_client, run)
-        try:
-            check = self._generators.recording_draws() if is_checked else contextlib.nullcontext()
-            with self._generators.reseeded(*numbers), check:
-                yield
-        finally:
-            session.client_log = None
+        check = self._generators.recording_draws() if is_checked else contextlib.nullcontext()
+        log = functools.partial(log_for_client, run)
+        with replaced(session, client_log=log), self._generators.reseeded(*numbers), check:
+            yield
         _opacus.check_seed()
         if self._count in _agreement.STEPS:
             _agreement.compare(link)

@@ -1,7 +1,7 @@
 """The calls that all scripts make before they train. cli/src/launcher/script/setup.rs is the other side."""
 
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any
 
 import numpy as np
@@ -9,6 +9,7 @@ from numpy.typing import NDArray
 
 from .._errors import warn
 from ._hello import Hello
+from ._replace import replaced
 
 
 class Setup:
@@ -58,14 +59,9 @@ class Setup:
             self._request("train")
             self.is_open = False
 
-    @contextlib.contextmanager
-    def paused(self) -> Iterator[None]:
+    def paused(self) -> contextlib.AbstractContextManager[None]:
         """Excludes the calls of `validate=`, which does not run at the same points at all sites."""
-        was_open, self.is_open = self.is_open, False
-        try:
-            yield
-        finally:
-            self.is_open = was_open
+        return replaced(self, is_open=False)
 
     def _may_reveal(self, weight: float | None) -> bool:
         rows, least = min(filter(None, [weight, self.examples]), default=0), self._hello.rows_min

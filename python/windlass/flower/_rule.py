@@ -3,13 +3,13 @@
 import contextlib
 import logging
 import math
-from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any
 
 from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 
 from .._errors import refused, warn
+from .._runtime._replace import replaced
 from .._state._update import NamedArrays, Update
 from ._app import set_task_identity
 from ._records import node_of
@@ -59,8 +59,7 @@ class StrategyRule:
         losses = {} if math.isnan(update.loss) else {"loss": update.loss, "train_loss": update.loss}
         return {"num-examples": update.examples, **losses, **update.metrics}
 
-    @contextlib.contextmanager
-    def _needing_at_most(self, nodes: int) -> Iterator[None]:
+    def _needing_at_most(self, nodes: int) -> contextlib.AbstractContextManager[None]:
         """Lowers the strategy's minimums, because it would wait forever for a larger cohort."""
         attributes = vars(self._layers[-1])
         names = [
@@ -68,10 +67,7 @@ class StrategyRule:
         ]
         for name in names:
             warn("flower-setting", f"`{name}` of {self._name} has no effect", hint="use `--quorum`")
-        original = {name: attributes[name] for name in names}
-        attributes.update(dict.fromkeys(names, nodes))
-        yield
-        attributes.update(original)
+        return replaced(self._layers[-1], **dict.fromkeys(names, nodes))
 
     def _warn_if_ineffective(self, messages: list[Message], nodes: list[int], model: ArrayRecord) -> None:
         if {message.metadata.dst_node_id for message in messages} != set(nodes):

@@ -10,6 +10,7 @@ import torch
 from .. import _errors
 from .._runtime import _island
 from .._runtime._launcher import is_alone, rank
+from .._runtime._replace import replaced
 from .._session import session
 from . import _observer, _trainers, _validation
 from ._data import _entropy, _huggingface, _processes
@@ -191,14 +192,8 @@ def no_sync() -> Iterator[None]:
         optimizer.step()
     """
     training = _observer.driver().training
-    if training is None:
+    with contextlib.nullcontext() if training is None else replaced(training, is_accumulating=True):
         yield
-        return
-    was_accumulating, training.is_accumulating = training.is_accumulating, True
-    try:
-        yield
-    finally:
-        training.is_accumulating = was_accumulating
 
 
 if not is_alone():

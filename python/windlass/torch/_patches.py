@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader
 
+from .._runtime._replace import replaced
 from . import _compat
 
 Function = Callable[..., Any]
@@ -112,15 +113,8 @@ def watching_gradients(on_read: Callable[[torch.Tensor], None]) -> Iterator[None
         del owner.grad
 
 
-def replace_step(optimizer: Optimizer, step: Callable[[Any], Any]) -> Callable[[], None]:
-    """Makes one optimizer call `step(closure)` instead of stepping. Returns a function that undoes this."""
-    replaced = _compat.step_attributes(optimizer, step)
-    original = {name: value for name, value in vars(optimizer).items() if name in replaced}
-    vars(optimizer).update(replaced)
-
-    def undo() -> None:
-        for name in replaced:
-            delattr(optimizer, name)
-        vars(optimizer).update(original)
-
-    return undo
+def replaced_step(
+    optimizer: Optimizer, step: Callable[[Any], Any]
+) -> contextlib.AbstractContextManager[None]:
+    """Within the block, one optimizer calls `step(closure)` instead of stepping."""
+    return replaced(optimizer, **_compat.step_attributes(optimizer, step))

@@ -1,5 +1,6 @@
 """Replaces the step of a PyTorch optimizer with a push to the servers' optimizer."""
 
+import contextlib
 from collections.abc import Callable
 from typing import Any
 
@@ -47,11 +48,10 @@ class GradientsTraining(Training):
             named, places = self._parameters(), strategy.variables.places
             views = [torch.from_numpy(self._flat[places[name]]) for name in named]
             self._overlap = Overlap(named, views, self._send_from, self._reject_overlap)
-        self._hooks = [
-            optimizer.register_state_dict_pre_hook(self._on_state_read),
-            optimizer.register_load_state_dict_pre_hook(self._on_state_load),
-        ]
-        self._restore_step = _patches.replace_step(optimizer, self._step)
+        self._changes = changes = contextlib.ExitStack()
+        changes.enter_context(optimizer.register_state_dict_pre_hook(self._on_state_read))
+        changes.enter_context(optimizer.register_load_state_dict_pre_hook(self._on_state_load))
+        changes.enter_context(_patches.replaced_step(optimizer, self._step))
 
     def _parameters(self) -> dict[str, torch.Tensor]:
         return {
@@ -152,9 +152,7 @@ class GradientsTraining(Training):
 
     def finish(self) -> None:
         if not self.strategy.is_finished:
-            for hook in self._hooks:
-                hook.remove()
             if self._overlap is not None:
                 self._overlap.remove()
-            self._restore_step()
+            self._changes.close()
         super().finish()

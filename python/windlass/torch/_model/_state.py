@@ -11,6 +11,7 @@ import torch
 from torch.optim import Optimizer
 
 from ..._errors import if_script_joins, warn
+from ..._runtime._replace import replaced
 from ..._state import _devices
 from .. import _registry
 from .._noise_schedule import NoiseSchedule, scheduler_types
@@ -75,14 +76,11 @@ class TrainingState:
 
     def capture(self) -> dict[str, Any]:
         """Returns the state of these objects, the model's extra state, and which of its parts are trained."""
-        self.is_busy = True
-        try:
+        with replaced(self, is_busy=True):
             objects = {
                 key: (_state_of(value), self._is_in_use(value), self.steps_with_optimizer(value))
                 for key, value in self._objects().items()
             }
-        finally:
-            self.is_busy = False
         names = {id(parameter): name for name, parameter in self._replica.parameters().items()}
         return {
             "objects": objects,
@@ -113,14 +111,11 @@ class TrainingState:
         for key in state["groups"].keys() & objects.keys():
             _add_missing_groups(objects[key], state["groups"][key], parameters)
         restored = [(objects[key], *saved) for key, saved in state["objects"].items() if key in objects]
-        self.is_busy = True
-        try:
+        with replaced(self, is_busy=True):
             for value, state_dict, is_in_use, _ in restored:
                 _devices.load_state_dict(value, state_dict)
                 if is_in_use and isinstance(value, Optimizer):
                     self._stepped.add(value)
-        finally:
-            self.is_busy = False
         _advance(
             [value for value, _, _, steps_with_optimizer in restored if steps_with_optimizer], missed_steps
         )

@@ -1,9 +1,8 @@
 """Defines what a site needs from a trainer."""
 
 import abc
-import contextlib
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from numbers import Real
 from typing import Any
 
@@ -67,17 +66,3 @@ def study_metrics(logged: Mapping[str, Any]) -> dict[str, float]:
             hint=f"compute at most {METRICS_MAX}, with names of up to {NAME_BYTES_MAX} bytes",
         )
     return {name: metrics[name] for name in sent}
-
-
-@contextlib.contextmanager
-def replaced(owner: Any, **attributes: Any) -> Iterator[None]:
-    """Replaces attributes of an object within the block, and undoes any assignment to them there."""
-    own = vars(owner)
-    originals = {name: own[name] for name in attributes if name in own}
-    own.update(attributes)
-    try:
-        yield
-    finally:
-        for name in attributes:
-            del own[name]
-        own.update(originals)

@@ -18,6 +18,7 @@ from ..._errors import diagnostic, note
 from ..._runtime import _island
 from ..._runtime._imports import after_import
 from ..._runtime._launcher import launcher
+from ..._runtime._replace import replaced
 from ..._runtime._torchrun import is_inside_torchrun
 from ..._session import session
 from ..._validation_log import is_usual_mean, log_validation
@@ -25,7 +26,7 @@ from .._islands import _group
 from .._islands._training import IslandTraining
 from .._patches import Function, Patch
 from .._steps import examples_in
-from ._base import TrainerAdapter, may_have_own_data, replaced, study_metrics
+from ._base import TrainerAdapter, may_have_own_data, study_metrics
 
 
 class LightningAdapter(TrainerAdapter):

@@ -10,11 +10,12 @@ from typing import Any
 
 from ..._errors import diagnostic
 from ..._runtime._imports import after_import
+from ..._runtime._replace import replaced
 from ..._validation_log import is_usual_mean, log_validation
 from .._data._order import length_of
 from .._islands._training import IslandTraining
 from .._patches import Function, Patch
-from ._base import TrainerAdapter, may_have_own_data, replaced, study_metrics
+from ._base import TrainerAdapter, may_have_own_data, study_metrics
 
 _EVALUATING_METHODS = ("evaluate", "predict", "evaluation_loop")
 _TIMINGS = ("_runtime", "_per_second", "_preparation_time", "_compilation_time")
