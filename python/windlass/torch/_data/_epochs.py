@@ -2,7 +2,7 @@
 
 import zlib
 from collections.abc import Iterator
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 import torch
@@ -28,15 +28,6 @@ _COPIED_OPTIONS = (
     "prefetch_factor",
     "persistent_workers",
 )
-
-
-class Step(NamedTuple):
-    """What this worker loads for one step. The other fields are those of `Batch`."""
-
-    indices: Indices
-    examples: int
-    is_even: bool
-    offset: int
 
 
 class Fetcher:
@@ -96,31 +87,32 @@ class IndexEpoch(Epoch):
         skipped = min(strategy.progress.batches_to_skip, len(steps))
         strategy.progress.batches_to_skip -= skipped
         self.completed += skipped
+        # Until it is loaded, the data of a step is its indices.
         self.steps, self._next = steps[skipped:], 0
-        self._data = fetcher.load([step.indices for step in self.steps])
+        self._data = fetcher.load([step.data for step in self.steps])
 
     def may_have_next(self) -> bool:
         return self._next < len(self.steps)
 
     def next(self) -> Batch:
-        _, *part = self.steps[self._next]
+        step = self.steps[self._next]
         self._next += 1
-        return Batch(next(self._data), *part)  # type: ignore[arg-type]
+        return step._replace(data=next(self._data))
 
 
-def independent_steps(order: Order, offset: int) -> tuple[list[Step], int]:
+def independent_steps(order: Order, offset: int) -> tuple[list[Batch], int]:
     """Returns the steps after `offset`, and the number before it, of a worker that needs no fillers.
 
     The offset counts examples as if all workers were equally far.
     """
     ends = np.cumsum(order.sizes) * world_size()
     first = int(np.searchsorted(ends, offset, side="right"))
-    return [Step(order[i], int(order.sizes[i]), True, int(ends[i])) for i in range(first, len(order))], first
+    return [Batch(order[i], int(order.sizes[i]), True, int(ends[i])) for i in range(first, len(order))], first
 
 
 def _shared_steps(
     strategy: Average, cursor: Cursor, batching: Batching, dataset: Any
-) -> tuple[list[Step], int]:
+) -> tuple[list[Batch], int]:
     """The workers take consecutive batches of rank 0's order. The offset counts examples."""
     if len(set(strategy.gather_numbers(_identity(dataset), "starting an epoch"))) > 1:
         raise refused(
@@ -140,13 +132,13 @@ def _shared_steps(
         offset += int(sizes.sum())
         is_even, is_real = len(sizes) == size and np.all(sizes == sizes[0]), rank() < len(sizes)
         indices = order[first + rank()] if is_real else whole[0]
-        steps.append(Step(indices, len(indices) if is_real else 0, bool(is_even), offset))
+        steps.append(Batch(indices, len(indices) if is_real else 0, bool(is_even), offset))
     return steps, max(batching.count(Division.SHARED, averages=True) - len(steps), 0)
 
 
 def _padded_steps(
     strategy: Average, cursor: Cursor, batching: Batching, division: Division
-) -> tuple[list[Step], int]:
+) -> tuple[list[Batch], int]:
     """Each worker takes its own batches, and fillers if others have more. The offset counts steps."""
     if cursor.details is not None and cursor.details["workers"] != world_size():
         cursor.details, cursor.offset = None, 0
@@ -170,7 +162,7 @@ def _padded_steps(
     table = np.array([np.pad(sizes, (0, count - len(sizes))) for sizes in all_sizes])
     is_even = (table.min(axis=0) == table.max(axis=0)).tolist()
     steps = [
-        Step(order[i if i < len(order) else 0], len(order[i]) if i < len(order) else 0, is_even[i], i + 1)
+        Batch(order[i if i < len(order) else 0], len(order[i]) if i < len(order) else 0, is_even[i], i + 1)
         for i in range(cursor.offset, count)
     ]
     return steps, cursor.offset

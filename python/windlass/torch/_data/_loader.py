@@ -232,7 +232,7 @@ class PartitionedLoader:
             return (batch for index, batch in enumerate(self.read_all()) if index != first)
         assert self._batching is not None and self._fetcher is not None
         order = self._batching.draw()
-        rest = self._batching.select(order, ~np.isin(order.indices, epoch.steps[0].indices))
+        rest = self._batching.select(order, ~np.isin(order.indices, epoch.steps[0].data))
         return self._fetcher.load([rest[batch] for batch in range(len(rest))])
 
 
