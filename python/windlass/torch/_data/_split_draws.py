@@ -10,7 +10,6 @@ import random
 import sys
 import threading
 from collections.abc import Collection
-from types import FrameType
 from typing import Any
 
 import numpy as np
@@ -50,28 +49,12 @@ class SplitDraws:
     """The generators of one epoch, in one process."""
 
     def __init__(self, key: int, seeded: Collection[str] = ()) -> None:
-        self._libraries = {library: CallSites(library, key, library in seeded) for _, library, _ in _MODULES}
+        self.libraries = {library: CallSites(library, key, library in seeded) for _, library, _ in _MODULES}
 
     @property
     def has_drawn(self) -> bool:
         """Whether any call site has a generator."""
-        return any(sites.has_drawn for sites in self._libraries.values())
-
-    def function_for(self, library: str, name: str, original: Function, caller: FrameType) -> Function:
-        """Returns what to call in place of a function that draws."""
-        return self._libraries[library].function_for(
-            (id(caller.f_code), caller.f_lasti, name), name, original
-        )
-
-    def on_state_function(self, library: str, name: str, state: Any, caller: FrameType) -> None:
-        """Called when the stream has seeded a global generator, or has saved or restored this state."""
-        sites = self._libraries[library]
-        if name in _SAVING:
-            sites.on_save(state, (id(caller.f_code), caller.f_lasti))
-        elif name in _RESTORING:
-            sites.on_restore(state)
-        else:
-            sites.on_seed()
+        return any(sites.has_drawn for sites in self.libraries.values())
 
 
 def activate(draws: SplitDraws | None) -> SplitDraws | None:
@@ -106,13 +89,20 @@ def _replacement(library: str, name: str, original: Function) -> Function:
     def draw(*args: Any, **kwargs: Any) -> Any:
         if (draws := _readers.get(threading.get_ident())) is None:
             return original(*args, **kwargs)
-        return draws.function_for(library, name, original, sys._getframe(1))(*args, **kwargs)
+        caller = sys._getframe(1)
+        site = id(caller.f_code), caller.f_lasti, name
+        return draws.libraries[library].function_for(site, name, original)(*args, **kwargs)
 
     def use_state(*args: Any, **kwargs: Any) -> Any:
         result = original(*args, **kwargs)
         if (draws := _readers.get(threading.get_ident())) is not None:
-            given = next(iter([*args, *kwargs.values()]), None)
-            draws.on_state_function(library, name, result if name in _SAVING else given, sys._getframe(1))
+            sites, caller = draws.libraries[library], sys._getframe(1)
+            if name in _SAVING:
+                sites.on_save(result, (id(caller.f_code), caller.f_lasti))
+            elif name in _RESTORING:
+                sites.on_restore(next(iter([*args, *kwargs.values()]), None))
+            else:
+                sites.on_seed()
         return result
 
     return functools.wraps(original)(use_state if name in _STATE_FUNCTIONS else draw)
