@@ -13,7 +13,7 @@ from .._errors import refused, warn
 from .._runtime import _agreement, _exit
 from .._runtime._connection import Connection
 from .._state import _random, _tree
-from .._state._layout import Flat
+from .._state._layout import Arrays, Flat, FlatLayout, flatten
 from .._state._measures import is_finite
 from .._state._progress import Loop, Place
 from .._state._replica import Replica
@@ -73,19 +73,17 @@ class Average(Strategy):
 
     def average_gradients(
         self,
-        gradients: Sequence[Flat],
+        gradients: Sequence[NDArray[Any]],
         weight: float,
         examples: int,
         loss: float | None = None,
         settings: bytes = b"",
         note: bytes = b"",
-    ) -> tuple[Flat, list[bytes]]:
-        """Returns the weighted mean of the gradients, end to end, and the notes of the workers with weight.
-
-        The next call overwrites the result.
+    ) -> tuple[Arrays, list[bytes]]:
+        """Returns the weighted mean of each gradient, and the notes of the workers with weight.
 
         Args:
-            gradients: Flat, contiguous arrays.
+            gradients: Arrays, whose shapes and dtypes the means get.
             weight: The size of the batch, or 0 for a filler.
             examples: The examples that no earlier call has counted.
             loss: The training loss, for progress reports.
@@ -93,12 +91,13 @@ class Average(Strategy):
             note: Anything small that the adapter wants to tell the other workers.
         """
         self.before_step()
-        size = sum(len(gradient) for gradient in gradients)
-        if len(self._mean) != size:
-            self._mean = np.empty(size, np.float32)
-        header, work = self._header(gradients, weight, settings), self._work(examples, loss)
-        result = self.client.reduce(gradients, self._mean, weight, _ACTIVITY, header + note, True, work)
-        return self._mean, self._receive(result, is_finite(self._mean))
+        layout, pieces = FlatLayout(gradients), [flatten(gradient) for gradient in gradients]
+        if len(self._mean) != layout.size:
+            self._mean = np.empty(layout.size, np.float32)
+        header, work = self._header(pieces, weight, settings), self._work(examples, loss)
+        result = self.client.reduce(pieces, self._mean, weight, _ACTIVITY, header + note, True, work)
+        notes = self._receive(result, is_finite(self._mean))
+        return layout.unpack(self._mean), notes
 
     def begin_in_place(self, lengths: list[int], weight: float, examples: int, loss: float | None) -> None:
         """Begins an `average_gradients` that overwrites gradients of these lengths with their mean."""

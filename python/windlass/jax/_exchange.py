@@ -1,14 +1,10 @@
 """Averages arrays over the workers from within a JAX computation, which may be compiled."""
 
-from collections.abc import Sequence
-from typing import Any
-
 import jax
 import numpy as np
-from numpy.typing import NDArray
 
 from .._errors import refused
-from .._state._layout import Arrays, FlatLayout, flatten
+from .._state._layout import Arrays
 from .._strategies import Average
 
 
@@ -48,12 +44,11 @@ class Exchange:
         """Returns the mean of the changes that the workers' steps have made."""
         return self._average(updates, examples, examples, b"u")
 
-    def _average(self, arrays: Sequence[NDArray[Any]], weight: int, examples: int, kind: bytes) -> Arrays:
-        pieces = [flatten(array) for array in arrays]
-        mean, kinds = self._strategy.average_gradients(pieces, weight, examples, self.loss, note=kind)
+    def _average(self, arrays: Arrays, weight: int, examples: int, kind: bytes) -> Arrays:
+        means, kinds = self._strategy.average_gradients(arrays, weight, examples, self.loss, note=kind)
         if set(kinds) - {kind}:
             raise refused(
                 "only some workers called windlass.jax.average() in this step",
                 hint="call it under the same conditions on every worker",
             )
-        return FlatLayout(arrays).unpack(mean)
+        return means

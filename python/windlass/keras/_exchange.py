@@ -7,7 +7,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from .._errors import refused
-from .._state._layout import Arrays, FlatLayout, flatten
+from .._state._layout import Arrays
 from .._strategies import Average
 
 # The values and the row numbers of a sparse gradient.
@@ -44,12 +44,10 @@ class Exchange:
         self._calls += 1
         if self._error is None:
             try:
-                pieces = [flatten(gradient) for gradient in gradients]
                 uncounted = self._examples if self._calls == 1 else 0
-                mean, notes = self._strategy.average_gradients(
-                    pieces, self._examples, uncounted, self._loss, self._settings, note
+                return self._strategy.average_gradients(
+                    gradients, self._examples, uncounted, self._loss, self._settings, note
                 )
-                return FlatLayout(gradients).unpack(mean), notes
             except Exception as error:
                 self._error = error
         return [np.zeros_like(gradient) for gradient in gradients], [note]
