@@ -49,9 +49,7 @@ class Constants:
 
     def release_edited(self) -> None:
         """Releases the constants that the script has changed. This waits for the device."""
-        self.release(
-            name for name, _ in self._replica.checksums(self.checksums).items() - self.checksums.items()
-        )
+        self.release(self._replica.changed(self.checksums))
 
     def release_received(self, are_constant: list[bool]) -> None:
         """Releases the constants that the servers have changed, given the client's flag for each variable."""

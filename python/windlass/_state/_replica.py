@@ -116,6 +116,10 @@ class Replica(abc.ABC):
         """Returns every shared tensor."""
         return self.read(self.kinds())
 
+    def copy(self, names: Collection[str]) -> Named:
+        """Like `read`, but the arrays stay as they are when the tensors change."""
+        return {name: array.copy() for name, array in self.read(names).items()}
+
     def read_each(self, names: Collection[str]) -> Iterator[NDArray[Any]]:
         """Yields these tensors, without holding all of them in host memory at once."""
         for part in in_parts(self.outline(), names):
@@ -140,6 +144,10 @@ class Replica(abc.ABC):
     def checksums(self, names: Collection[str]) -> dict[str, str]:
         """Returns a hash of each tensor, which is the same on any device, but not in every version."""
         return host_checksums(self.read(names))
+
+    def changed(self, checksums: Mapping[str, str]) -> list[str]:
+        """Returns the tensors that no longer have these checksums."""
+        return [name for name, now in self.checksums(checksums).items() if now != checksums[name]]
 
     def identity(self) -> Identity:
         """Returns what shows whether two runs start from the same model."""

@@ -1,10 +1,10 @@
 """Undoes the steps that a script takes after its training has ended."""
 
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 
 from . import _tree
-from ._replica import Kind, Named, Replica
+from ._replica import Kind, Replica
 
 
 class StoppedModel:
@@ -13,7 +13,7 @@ class StoppedModel:
     def __init__(self, replica: Replica, large_base: Mapping[str, str], directory: Path) -> None:
         """Omits the tensors that still have the checksums in `large_base`, unless they are unfrozen."""
         self._replica = replica
-        self._trained = self._copy([*replica.names_of(Kind.PARAMETER), *replica.local])
+        self._trained = replica.copy([*replica.names_of(Kind.PARAMETER), *replica.local])
         others = replica.checksums(replica.names_of(Kind.FROZEN, Kind.STATISTIC, Kind.EXACT))
         self._omitted = {name for name, _ in others.items() & large_base.items()}
         self._checksums = {name: checksum for name, checksum in others.items() if name not in self._omitted}
@@ -24,14 +24,10 @@ class StoppedModel:
         """Copies the omitted tensors that the script has unfrozen."""
         if self._omitted:
             unfrozen = [name for name in self._replica.names_of(Kind.PARAMETER) if name in self._omitted]
-            self._trained |= self._copy(unfrozen)
+            self._trained |= self._replica.copy(unfrozen)
             self._omitted.difference_update(unfrozen)
 
     def restore(self) -> None:
         """Gives the replica the copied tensors."""
-        now = self._replica.checksums(self._checksums)
-        changed = [name for name, checksum in self._checksums.items() if now[name] != checksum]
+        changed = self._replica.changed(self._checksums)
         self._replica.write(self._trained | {name: _tree.loads(self._others[name]) for name in changed})
-
-    def _copy(self, names: Collection[str]) -> Named:
-        return {name: array.copy() for name, array in self._replica.read(names).items()}

@@ -308,7 +308,7 @@ class Strategy(abc.ABC):
         may_differ = self.launcher.rank == 0 and may_lag and not self.averages
         before = self._model_checksums() if may_differ else None
         self.finish()
-        if before is not None and before != self._model_checksums():
+        if before is not None and self.replica.changed(before):
             note(
                 "the final model is model.safetensors in the run directory; the parameters that the script "
                 "ended with, and may have saved, lack the last updates"

@@ -42,7 +42,7 @@ class Gradients(Pushing):
             expected = self.variables.views(self.base, without=self.variables.statistics)
             edited = [n for n, a in self.replica.read(expected).items() if not np.array_equal(a, expected[n])]
         else:
-            edited = [n for n, now in self._device_checksums().items() if now != self._base_checksums[n]]
+            edited = self.replica.changed(self._base_checksums)
         if edited:
             raise refused(
                 f"the script changed {edited[0]} between two steps, but the servers run the optimizer",

@@ -51,7 +51,7 @@ class LateValidation(Strategy):
         # The launcher has added any saved ones to the files.
         if not local_tensors.read():
             warn_if_untrained(replica)
-            untrained = {name: array.copy() for name, array in replica.read(replica.local).items()}
+            untrained = replica.copy(replica.local)
         validations = []
         for round, file in models:
             validations.append({"round": round, **self._validate_file(Path(file), untrained)})

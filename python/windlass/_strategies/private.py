@@ -21,9 +21,9 @@ class _FixedTensors(Updates):
         super()._before_push()
 
     def _check_fixed(self) -> None:
-        if changed := self._fixed.items() - self.replica.checksums(self._fixed).items():
+        if changed := self.replica.changed(self._fixed):
             raise refused(
-                f"{min(changed)[0]} has changed, but `--dp-clip` keeps buffers and frozen parameters fixed",
+                f"{min(changed)} has changed, but `--dp-clip` keeps buffers and frozen parameters fixed",
                 hint=if_script_joins(
                     "set or unfreeze it before join(), or keep it on the worker with local=",
                     otherwise="set or unfreeze it before training begins",

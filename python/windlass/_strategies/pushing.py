@@ -71,7 +71,7 @@ class Pushing(Finishing):
 
     def _prepare(self) -> None:
         # Any edit before the first step counts as loading, because every worker makes the same one.
-        if edited := {name for name, _ in self._model_checksums().items() - self._joined_checksums.items()}:
+        if edited := set(self.replica.changed(self._joined_checksums)):
             self.weights_loaded(edited if edited.issubset(self.variables.statistics) else None)
         if self._is_catching_up:
             self.has_loaded_weights = False

@@ -29,9 +29,7 @@ class RankUpdates(Updates):
         self._declare_constants(self.replica.read(self._candidates()))
         self._record_step(self.client.pull(self.values))
         # The first forward pass has run, so each rank's statistics are already part of its first update.
-        statistics = {
-            name: array.copy() for name, array in self.replica.read(self.variables.statistics).items()
-        }
+        statistics = self.replica.copy(self.variables.statistics)
         self.load_pulled()
         self.replica.write(statistics)
 

@@ -142,7 +142,7 @@ class Updates(Pushing):
         if names is None or names >= places.keys():
             return super()._adopt_loaded_weights()
         # The rest of the model keeps the local steps of every worker.
-        loaded = {name: array.copy() for name, array in self.replica.read(names & places.keys()).items()}
+        loaded = self.replica.copy(names & places.keys())
         self._constants.release_edited()
         self._merge_background_reply(self._constants.pack(self._constants.buffer()))
         self.replica.write(loaded)

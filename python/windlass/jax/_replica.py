@@ -82,7 +82,7 @@ class TreeReplica(Replica):
 
     def copy_floats(self) -> Named:
         """Returns the floating-point leaves in memory that survives if the script donates its arrays."""
-        return {name: array.copy() for name, array in self.read(self.floats).items()}
+        return self.copy(self.floats)
 
     def hash_floats(self) -> Checksums:
         """Starts to hash the floating-point leaves on their devices."""
