@@ -101,7 +101,7 @@ class Site(Updates):
     def _save_round(self, position: Position) -> None:
         """Saves the state that an extended study continues from. No safe point follows the last epoch."""
         is_unsaved = self._snapshot_position.steps < self._pushed_position.steps == self.progress.steps
-        if self._has_epoch_rounds and is_unsaved:
+        if self.launcher.has_epoch_rounds and is_unsaved:
             self._save_snapshot(position)
 
     def safe_point(self, place: Place) -> None:
@@ -111,7 +111,7 @@ class Site(Updates):
             self._edits.check()
 
     def _match_snapshot(self, position: Position, snapshot: dict[str, Any]) -> tuple[Position, bool]:
-        if snapshot and (self._has_epoch_rounds or position.place == Place.BATCH):
+        if snapshot and (self.launcher.has_epoch_rounds or position.place == Place.BATCH):
             saved = Position(*snapshot["position"])
             if saved.steps < position.steps:
                 # The update has counted, but the state after its steps is lost. A site's epochs need not

@@ -37,8 +37,6 @@ class Updates(Pushing):
         super().__init__(connection, replica, training)
         launcher = connection.launcher
         self._takes_local_steps = launcher.takes_local_steps or launcher.is_federated
-        self._has_epoch_rounds = launcher.has_epoch_rounds
-        self._syncs_in_background = launcher.syncs_in_background
         # Local progress since the last push.
         self._local_steps, self._local_examples, self._last_sync = 0, 0, time.monotonic()
         # The value of `_local_steps` at the end of each of this round's epochs.
@@ -76,7 +74,7 @@ class Updates(Pushing):
     def _ends_rounds_late(self) -> bool:
         """Whether a round includes what the script does after its batches, such as clipping its update."""
         is_client = self.launcher.is_private or self.validate is not None
-        return is_client and self._has_epoch_rounds and not self.replica.is_copy
+        return is_client and self.launcher.has_epoch_rounds and not self.replica.is_copy
 
     @property
     def _follows_batches(self) -> bool:
@@ -90,7 +88,7 @@ class Updates(Pushing):
         return f"{self.progress.training}:{moment}"
 
     def start(self) -> None:
-        if self._has_epoch_rounds and self.launcher.is_site:
+        if self.launcher.has_epoch_rounds and self.launcher.is_site:
             self._edits.before_first_pull()
         super().start()
         self._edits.after_first_pull()
@@ -193,20 +191,20 @@ class Updates(Pushing):
         elif loss is not None:
             self._loss_sum = self._loss_sum + loss * self._batch_size
             self._loss_examples += self._batch_size
-        if self._takes_local_steps or self._syncs_in_background:
+        if self._takes_local_steps or self.launcher.syncs_in_background:
             self.client.step_alone()
         self._check_epoch_length()
         has_reply = self._background_push is not None and self._background_push.is_done
         if has_reply or self._is_due():
             self._synchronize()
-            if self._has_epoch_rounds:
+            if self.launcher.has_epoch_rounds:
                 self._edits.on_update_sent(self._place)
         if self._local_steps:
             self.replica.take_sample()
 
     def _check_epoch_length(self) -> None:
         sees_epochs = self.progress.is_in_epoch if self.replica.is_copy else self.progress.is_tracked
-        if self._has_epoch_rounds and not (self.epoch_examples or sees_epochs):
+        if self.launcher.has_epoch_rounds and not (self.epoch_examples or sees_epochs):
             raise refused(
                 f"`--mode {self.launcher.mode}` pushes after each epoch, but the length of an epoch is "
                 "unknown",
@@ -215,7 +213,7 @@ class Updates(Pushing):
             )
 
     def _is_due(self) -> bool:
-        if self._has_epoch_rounds:
+        if self.launcher.has_epoch_rounds:
             loop = self.progress.loop
             is_ended_by_script = self.progress.is_in_epoch or loop is not None and not loop.counts_steps
             is_ended_by_script = is_ended_by_script and not self.replica.is_copy
@@ -246,7 +244,7 @@ class Updates(Pushing):
                     "the next global model arrives with the first batch of the next epoch; to have it when "
                     "the epoch begins, loop over windlass.epochs()"
                 )
-        elif self._has_epoch_rounds:
+        elif self.launcher.has_epoch_rounds:
             self.end_epoch()
         elif self._pushed_steps > earlier and (self.launcher.is_private or not self._local_steps):
             self._edits.on_update_sent(self._place)
@@ -277,7 +275,7 @@ class Updates(Pushing):
 
     def count_epoch(self) -> None:
         """Pushes the local steps, if this epoch completes a round. An epoch without steps does not count."""
-        if not (self._has_epoch_rounds and self._local_steps):
+        if not (self.launcher.has_epoch_rounds and self._local_steps):
             return
         self._note_epoch_end()
         if self._has_loaded_in_round:
@@ -296,13 +294,15 @@ class Updates(Pushing):
 
     def _would_repeat_steps(self) -> bool:
         # The restarted script finds out whether it was lost between the end of a round and the next epoch.
-        return super()._would_repeat_steps() and not self._has_epoch_rounds
+        return super()._would_repeat_steps() and not self.launcher.has_epoch_rounds
 
     def _synchronize(self, is_last: bool = False) -> None:
         self._check_frozen(_UNFREEZE_HINT)
         self._notice_edits()
         constants = self._constants
-        local = constants.pack(constants.spare(self._sent) if self._syncs_in_background else self._delta)
+        local = constants.pack(
+            constants.spare(self._sent) if self.launcher.syncs_in_background else self._delta
+        )
         if self._merge_background_reply(local):
             if self._has_no_more_steps:
                 return self._after_pull()
@@ -316,7 +316,7 @@ class Updates(Pushing):
         self._epoch_ends.clear()
         loss = float(self._loss_sum) / self._loss_examples if self._loss_examples else None
         self._loss_sum, self._loss_examples = 0.0, 0
-        if self._syncs_in_background and not is_last:
+        if self.launcher.syncs_in_background and not is_last:
             # The rounding of a merged reply must not count as a change.
             self._sent = self._constants.pack(local) if self.replica.rounds_parameters else local
             self._push([self._delta], examples, loss, in_background=True)

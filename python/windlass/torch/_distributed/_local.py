@@ -38,7 +38,6 @@ class LocalTrainer(Trainer):
         super().__init__(launcher, timeout, "updates")
         is_diloco = launcher.mode == "sync"
         self._flag = "`--mode diloco` or `--sync-every`" if is_diloco else f"`--mode {launcher.mode}`"
-        self._has_epoch_rounds = launcher.has_epoch_rounds
         self._models: list[Wrapped] = []
         self._strategy: RankUpdates | None = None
         # The models whose gradients DDP has handed over in this backward pass.
@@ -150,7 +149,7 @@ class LocalTrainer(Trainer):
 
     def _step(self, examples: int, work: int, loss: Loss | None) -> None:
         assert self._strategy is not None
-        if self._has_epoch_rounds and self.loaders.trained is None:
+        if self.link.launcher.has_epoch_rounds and self.loaders.trained is None:
             raise refused(
                 f"{self._flag} pushes after each epoch, but not every rank reads a DataLoader",
                 hint=_SET_ROUND,
@@ -166,7 +165,7 @@ class LocalTrainer(Trainer):
             self._strategy.count_epoch()
 
     def _on_unclear_epoch(self, problem: str) -> None:
-        if self._has_epoch_rounds:
+        if self.link.launcher.has_epoch_rounds:
             warn(
                 "unclear-epoch", f"{self._flag} synchronizes after each epoch, but {problem}", hint=_SET_ROUND
             )

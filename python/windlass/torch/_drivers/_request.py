@@ -62,7 +62,7 @@ def start(
         _note_sparse_embeddings(request.models)
     private = _privacy.wrappers_of([*request.optimizers, *replica.state.optimizers()])
     training = _start(request, link, replica, loader, bool(private))
-    if link.is_federated and not request.is_automatic and set(replica.extra_names) - set(replica.local):
+    if link.is_federated and not request.is_automatic and replica.extra_parameters.keys() - replica.local:
         note(
             "the optimizer has parameters outside the model that was passed to join(); this run shares them, "
             "but in a study they stay at each site"
@@ -127,7 +127,7 @@ def _local_patterns(request: Request, link: Launcher, replica: TorchReplica) -> 
     patterns = [request.local] if isinstance(request.local, str) else request.local
     if not link.is_site or request.is_automatic or not isinstance(patterns, Sequence):
         return request.local
-    return [*patterns, *replica.extra_names]
+    return [*patterns, *replica.extra_parameters]
 
 
 def _start(

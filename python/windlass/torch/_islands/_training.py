@@ -42,10 +42,12 @@ class IslandTraining(TrainingEvents):
     replica: IslandReplica
     # Only the leader has this.
     leading: Training
+    step_count = 0
+    is_finished = False
 
     def __init__(self, island: Island, replica: IslandReplica) -> None:
         self.island, self.replica = island, replica
-        self._steps, self._is_prepared, self._is_finished = 0, False, False
+        self._is_prepared = False
         # Whether the run had ended by the latest step, or by the latest call of `end_epoch`.
         self.is_over = False
         self._wrappers: weakref.WeakSet[DistributedDataParallel] = weakref.WeakSet()
@@ -62,17 +64,9 @@ class IslandTraining(TrainingEvents):
         self._compared: set[str] = set()
         island.expose(self)
 
-    @property
-    def step_count(self) -> int:
-        return self._steps
-
-    @property
-    def is_finished(self) -> bool:
-        return self._is_finished
-
     def on_batch(self, epoch: object, scale: float) -> None:
         """Called before a loader yields a batch."""
-        self._reads_ahead |= self._unused[epoch] > 0 and self._steps == 0
+        self._reads_ahead |= self._unused[epoch] > 0 and self.step_count == 0
         self._unused[epoch] = self._unused[epoch] + 1 if self._reads_ahead else 1
         self._scale, self.nested_steps = 1 if self._reads_ahead else scale, 0
         if self._reads_ahead and scale != 1 and self.island.is_leader:
@@ -92,7 +86,7 @@ class IslandTraining(TrainingEvents):
         if not self._unused[key]:
             return False
         # If an epoch has a single batch, `on_batch` cannot notice that the script prefetches.
-        self._reads_ahead |= self._steps == 0 and not self.averages
+        self._reads_ahead |= self.step_count == 0 and not self.averages
         if is_postponed := self._reads_ahead and (self.leading.strategy.is_over or epoch.is_exhausted()):
             self._ending.append(batches)
         return is_postponed
@@ -114,7 +108,7 @@ class IslandTraining(TrainingEvents):
                 (strategy.end_batches if only_batches else strategy.end_epoch)()
             return strategy.is_over
 
-        if not self._is_finished:
+        if not self.is_finished:
             self.is_over = self.island.run_on_leader("ending an epoch", lead)
 
     def on_load(self, names: list[str]) -> None:
@@ -241,7 +235,7 @@ class IslandTraining(TrainingEvents):
                 self.end_postponed(is_in_step=True)
             return self.leading.strategy.is_over
 
-        self._steps, self._are_gradients_averaged = self._steps + 1, False
+        self.step_count, self._are_gradients_averaged = self.step_count + 1, False
         if not self.island.is_leader:
             self.replica.state.count_step(optimizer)
         self.is_over = self.island.run_on_leader("completing a step", lead)
@@ -264,7 +258,7 @@ class IslandTraining(TrainingEvents):
             return _random.has_secrets(), _random.draw_seeds()
 
         has_secrets, seeds = self.island.run_on_leader("finishing its training", lead)
-        self._is_finished = True
+        self.is_finished = True
         self.replica.copy_from_leader()
         if not has_secrets:
             _random.end_secrecy()

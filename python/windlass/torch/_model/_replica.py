@@ -42,10 +42,13 @@ class TorchReplica(Replica):
         schedulers: Sequence[Any] = (),
     ) -> None:
         self.modules, self._averages_buffers = list(modules), buffers == "mean"
-        self._extra: dict[str, torch.Tensor] = {}
+        # The parameters that belong to an optimizer, but to none of the modules.
+        self.extra_parameters: dict[str, torch.Tensor] = {}
         known = {id(parameter) for parameter in self.parameters().values()}
         others = {id(p): p for o in optimizers for p in _registry.parameters_of(o) if id(p) not in known}
-        self._extra = {f"parameter{index}": parameter for index, parameter in enumerate(others.values())}
+        self.extra_parameters = {
+            f"parameter{index}": parameter for index, parameter in enumerate(others.values())
+        }
         tensors = self._tensors()
         for name, tensor in tensors.items():
             if nn.parameter.is_lazy(tensor):
@@ -90,7 +93,7 @@ class TorchReplica(Replica):
 
     def parameters(self) -> dict[str, torch.Tensor]:
         """Returns each parameter once, also if it is tied."""
-        return _unique([*self._named("named_parameters"), *self._extra.items()])
+        return _unique([*self._named("named_parameters"), *self.extra_parameters.items()])
 
     def _buffers(self) -> dict[str, torch.Tensor]:
         return {name: b for name, b in _unique(list(self._named("named_buffers"))).items() if not b.is_sparse}
@@ -101,11 +104,6 @@ class TorchReplica(Replica):
     def _shared_tensors(self) -> dict[str, torch.Tensor]:
         tensors, local = self._tensors() if self._averages_buffers else self.parameters(), set(self.local)
         return {name: tensor for name, tensor in tensors.items() if name not in local}
-
-    @property
-    def extra_names(self) -> list[str]:
-        """The parameters that belong to an optimizer, but to none of the modules."""
-        return list(self._extra)
 
     def names_in(self, module: nn.Module, without: Collection[str] = ()) -> list[str]:
         """Returns the replica's names for a module's tensors, except for those with the given keys."""
@@ -226,7 +224,7 @@ class TorchReplica(Replica):
     def _saved(self) -> dict[str, torch.Tensor]:
         """Returns the tensors of the model file."""
         with saving_rows("none"):
-            saved = [*self._named("state_dict", keep_vars=True), *self._extra.items()]
+            saved = [*self._named("state_dict", keep_vars=True), *self.extra_parameters.items()]
         return {key: t for key, t in saved if isinstance(t, torch.Tensor) and not t.is_sparse}
 
     def _select_saved(self, keys: Collection[str]) -> list[torch.Tensor]:
