@@ -27,7 +27,9 @@ class Gradients(Pushing):
         self._base_checksums = self._device_checksums()
 
     def _on_assignment(self) -> None:
-        super()._on_assignment()
+        self._wait_for_background_push()
+        self._constants.release_edited()
+        self.base = self._constants.pack(self._constants.buffer())
         self._base_checksums = self._device_checksums()
 
     def _device_checksums(self) -> dict[str, str]:

@@ -100,11 +100,6 @@ class Pushing(Finishing):
             self._undo_further_steps()
         self._assign_loaded_weights()
 
-    def _on_assignment(self) -> None:
-        self._wait_for_background_push()
-        self._constants.release_edited()
-        self.base = self._constants.pack(self._constants.buffer())
-
     def _counted(self, examples: int) -> int:
         """Within an epoch, a step without examples repeats a batch. Elsewhere, its batch is unknown."""
         return examples if self.progress.is_in_epoch else max(examples, 1)
