@@ -392,6 +392,15 @@ class Strategy(abc.ABC):
             (directory / _OTHER_MODEL_FILE).touch()
 
 
+def warn_about_unsaved_optimizer(error: TypeError, consequence: str) -> None:
+    """Warns that `Replica.shared_state` cannot be serialized."""
+    warn(
+        "unsaved-state",
+        f"the optimizer's state cannot be saved ({error}), so {consequence}",
+        hint="keep only tensors, numbers and containers in the state_dict() of optimizers and schedulers",
+    )
+
+
 def shows_own_checkpoint(has_other_weights: bool, has_other_hardware: bool) -> bool:
     """Whether the initial weights of a restarted script show that it has loaded its own checkpoint."""
     if has_other_weights and has_other_hardware:

@@ -12,7 +12,7 @@ from .._state import _devices, _model_file, _random, _tree
 from .._state._files import write_atomically
 from .._state._progress import Place, Position, Target
 from . import drift
-from .base import Strategy, shows_own_checkpoint
+from .base import Strategy, shows_own_checkpoint, warn_about_unsaved_optimizer
 from .peers import Peers
 
 # The position at the end of the last training, from which a finished run can be extended.
@@ -207,10 +207,5 @@ class Checkpoints:
             state["shared"] = _tree.serialize(self._replica.shared_state())
         except TypeError as error:
             state["position"] = None
-            warn(
-                "unsaved-state",
-                f"the optimizer's state cannot be saved ({error}), so a restart repeats the whole training",
-                hint="keep only tensors, numbers and containers in the state_dict() of optimizers and "
-                "schedulers",
-            )
+            warn_about_unsaved_optimizer(error, "a restart repeats the whole training")
         connection.client.publish(values, _tree.serialize(state).pieces)

@@ -8,7 +8,7 @@ from .._state import _devices, _random, _tree
 from .._state._progress import Place, Position, Target
 from .._state._replica import Kind, Named, Replica
 from .assigning import Assigning
-from .base import shows_own_checkpoint
+from .base import shows_own_checkpoint, warn_about_unsaved_optimizer
 from .local_state import LocalState
 
 # For a tensor up to this size, a copy is cheaper than a checksum.
@@ -248,13 +248,7 @@ class Resuming(Assigning):
         try:
             self._local.save_snapshot(state, position, is_pending)
         except TypeError as error:
-            warn(
-                "unsaved-state",
-                f"the optimizer's state cannot be saved ({error}), so a restarted worker begins with a "
-                "new one",
-                hint="keep only tensors, numbers and containers in the state_dict() of optimizers and "
-                "schedulers",
-            )
+            warn_about_unsaved_optimizer(error, "a restarted worker begins with a new one")
 
 
 def _has_objects(snapshot: dict[str, Any]) -> bool:
