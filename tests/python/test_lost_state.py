@@ -84,11 +84,11 @@ def test_a_run_that_could_not_save_its_initial_parameters_starts_again(workspace
 def test_the_state_dict_waits_for_space_on_a_full_disk(workspace):
     full_twice = """
 import errno, windlass._state._model_file as files
-def write(*arguments, real=files.stream_atomically, failures=[1, 1]):
+def write(*arguments, real=files.write_atomically, failures=[1, 1]):
     if failures and failures.pop():
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
     real(*arguments)
-files.stream_atomically = write
+files.write_atomically = write
 """
     done = workspace.train(batch_norm(full_twice), "--workers 1")
     assert "the trained model cannot be saved yet: No space left" in done.stderr

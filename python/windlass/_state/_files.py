@@ -6,13 +6,8 @@ from pathlib import Path
 from typing import Any
 
 
-def write_atomically(path: Path, *parts: Any, is_durable: bool = True) -> None:
+def write_atomically(path: Path, parts: Iterable[Any], is_durable: bool = True) -> None:
     """Replaces a file with these buffers, so that a reader finds either the old or the new contents."""
-    stream_atomically(path, parts, is_durable)
-
-
-def stream_atomically(path: Path, parts: Iterable[Any], is_durable: bool = True) -> None:
-    """Like `write_atomically`, for buffers that are produced one at a time."""
     temporary = path.with_name(f"{path.name}.part")
     try:
         with temporary.open("wb") as file:

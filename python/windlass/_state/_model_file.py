@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from .._errors import refused, warn
 from . import _tree
-from ._files import stream_atomically
+from ._files import write_atomically
 from ._replica import Named, Replica, in_parts
 
 _DTYPES = {
@@ -58,7 +58,7 @@ def _write(path: Path, outline: Named, read_part: Callable[[list[str]], Named]) 
 
     while True:
         try:
-            return stream_atomically(path, contents())
+            return write_atomically(path, contents())
         except OSError as error:
             if error.errno not in (errno.ENOSPC, errno.EDQUOT):
                 raise

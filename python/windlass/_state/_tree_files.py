@@ -40,7 +40,7 @@ class TreeFiles:
     def _write_bytes(self, name: str, data: bytes | memoryview, is_durable: bool = True) -> None:
         path = self.directory / name
         path.parent.mkdir(parents=True, exist_ok=True)
-        write_atomically(path, data, is_durable=is_durable)
+        write_atomically(path, [data], is_durable)
 
     def _remove(self, names: Iterable[str]) -> None:
         for name in names:

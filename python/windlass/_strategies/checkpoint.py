@@ -197,7 +197,7 @@ class Checkpoints:
             # The run is complete without this file.
             with contextlib.suppress(OSError):
                 write_atomically(
-                    connection.launcher.directory / FINAL_STATE_FILE, *_tree.serialize(state).pieces
+                    connection.launcher.directory / FINAL_STATE_FILE, _tree.serialize(state).pieces
                 )
         values = self._strategy.values_to_publish()
         if place == Place.FINISH and (self.is_repeating or not connection.launcher.keeps_checkpoints):

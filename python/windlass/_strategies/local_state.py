@@ -92,7 +92,7 @@ class LocalState:
         pending = self._directory / f"worker-{self._rank}.pending-{position.training}-{position.steps}"
         with contextlib.suppress(OSError):
             path = pending if is_pending else self._snapshot_file(self._rank)
-            write_atomically(path, *_tree.serialize(state).pieces, is_durable=False)
+            write_atomically(path, _tree.serialize(state).pieces, is_durable=False)
         now = time.monotonic()
         self._snapshot_due = now + (now - began) / _SNAPSHOT_TIME_FRACTION
 

@@ -114,7 +114,7 @@ class Privacy:
         self.restore_accountants(stepped := wrappers_of(optimizers))
         self._saved[: len(_accountants)] = [list(getattr(known, "history", ())) for known in _accountants]
         state = {"format": 1, "workers": self._link.size, "histories": self._saved}
-        write_atomically(self._file, json.dumps(state, default=float).encode())
+        write_atomically(self._file, [json.dumps(state, default=float).encode()])
         examples, self._remainder = divmod(self._remainder + (self._batch_size if stepped else 0), 1)
         return int(examples)
 

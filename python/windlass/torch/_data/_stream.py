@@ -255,7 +255,7 @@ class Stream:
                 "first": self._first_checksum,
             }
             with contextlib.suppress(OSError):
-                write_atomically(file, json.dumps({"format": _FORMAT, **result}).encode())
+                write_atomically(file, [json.dumps({"format": _FORMAT, **result}).encode()])
         return is_common
 
     def _compare_without_collectives(
