@@ -214,5 +214,4 @@ def own_batches(
             )
         return StreamEpoch(strategy, cursor, lambda: batches, count_examples)
 
-    with contextlib.closing(epoch := deliver(strategy, open_epoch)):
-        yield from epoch
+    yield from deliver(strategy, open_epoch)

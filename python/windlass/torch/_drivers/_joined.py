@@ -37,7 +37,9 @@ class Joined(TorchDriver):
         link = launcher()
         assert link is not None
         replica = TorchReplica(request.models, request.optimizers, request.buffers, request.schedulers)
-        loader = _partitioned(request, link.is_federated)
+        loader = request.loader
+        if loader is not None and not isinstance(loader, PartitionedLoader):
+            loader = PartitionedLoader(loader, request.partition, request.labels, link.is_federated)
         self._training = start(request, link, replica, loader)
         if loader is not None:
             loader.count_fillers(self._training)
@@ -78,9 +80,3 @@ class Joined(TorchDriver):
             training.nested_steps -= 1
             if not training.nested_steps:
                 training.after_step(optimizer)
-
-
-def _partitioned(request: Request, is_federated: bool) -> PartitionedLoader | None:
-    if request.loader is None or isinstance(request.loader, PartitionedLoader):
-        return request.loader
-    return PartitionedLoader(request.loader, request.partition, request.labels, is_federated)
