@@ -194,15 +194,10 @@ impl RunSnapshot {
 
     fn add_clients(&mut self, record: &RunRecord, file: Option<&ClientsFile>) {
         let plan = &record.plan;
+        let (names, counts) = file.map_or((&[][..], &[][..]), |file| (&file.names, &file.class_counts));
         let client = |client: u32| LiveClient {
-            name: file
-                .and_then(|file| file.names.get(client as usize))
-                .cloned()
-                .unwrap_or_else(|| client.to_string()),
-            class_counts: file
-                .and_then(|file| file.class_counts.get(client as usize))
-                .cloned()
-                .unwrap_or_default(),
+            name: names.get(client as usize).cloned().unwrap_or_else(|| client.to_string()),
+            class_counts: counts.get(client as usize).cloned().unwrap_or_default(),
             ..record.history().rounds.of_client(client)
         };
         self.run.clients = (0..plan.clients.count).take(LISTED_MAX).map(client).collect();
@@ -229,10 +224,9 @@ impl RunSnapshot {
             run.clients.truncate(run.client_count as usize);
             run.workers.retain(|worker| study.sites.iter().any(|site| site.worker == worker.worker));
             for site in &study.sites {
-                run.clients
-                    .get_mut(site.worker as usize)
-                    .into_iter()
-                    .for_each(|client| client.name.clone_from(&site.name));
+                if let Some(client) = run.clients.get_mut(site.worker as usize) {
+                    client.name.clone_from(&site.name);
+                }
             }
         }
     }
