@@ -233,7 +233,7 @@ def test_a_line_counts_for_the_step_after_which_it_was_printed_however_late_it_a
     python, script = workspace.write(WARM)
     wrapper = ["sh", "-c", f'output=$({python} {script} "$0" 0); echo "$output"', "{run}/w.npy"]
     workspace.run(*command(workspace, f"--out out --modes {mode} {PATTERN}")[:-4], *wrapper)
-    assert [point["examples"] for point in runs(workspace)[mode][0]["curve"]] == [2, 4, 6]
+    assert [point["gradient_evaluations"] for point in runs(workspace)[mode][0]["curve"]] == [2, 4, 6]
 
 
 def test_a_line_that_python_has_not_printed_counts_too(workspace):
