@@ -4,8 +4,12 @@ use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
 use windlass_common::layout::Variable;
+use windlass_common::plan::DecimalSeparator;
 
-use super::values;
+use super::values::{self, Choice, one_of};
+
+const SEPARATORS: &[Choice<DecimalSeparator>] =
+    &[("point", DecimalSeparator::Point, None), ("comma", DecimalSeparator::Comma, None)];
 
 /// The built-in model and its data.
 #[derive(Args, Clone, Debug)]
@@ -75,8 +79,8 @@ pub(crate) struct DataFlags {
     #[arg(long, value_enum, value_name = "POLICY")]
     pub(crate) missing: Option<MissingFlag>,
     /// Decimal separator, for CSV files with ambiguous numbers such as 1,500
-    #[arg(long, value_enum, value_name = "SEPARATOR")]
-    pub(crate) decimal: Option<DecimalFlag>,
+    #[arg(long, value_name = "SEPARATOR", value_parser = one_of(SEPARATORS))]
+    pub(crate) decimal: Option<DecimalSeparator>,
     /// All class names, if the local data lacks some [default: the training labels, sorted]
     #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
     pub(crate) classes: Vec<String>,
@@ -147,10 +151,4 @@ pub(crate) enum MissingFlag {
     Error,
     /// Use the column's mean over the training data
     Mean,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum DecimalFlag {
-    Point,
-    Comma,
 }

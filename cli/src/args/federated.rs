@@ -2,12 +2,27 @@
 
 use std::time::Duration;
 
-use clap::{Args, ValueEnum};
+use clap::Args;
 use windlass_common::duration;
-use windlass_common::plan::{LinkLatency, LinkRate, Partition, Sampler, SlowPattern, StepTime};
+use windlass_common::plan::{
+    ClientWeighting, Hosting, LinkLatency, LinkRate, Partition, Sampler, SlowPattern, StepTime, StragglerWork,
+};
 
 use super::aggregate::AggregateFlag;
-use super::values;
+use super::values::{self, Choice, one_of};
+
+const WEIGHTINGS: &[Choice<ClientWeighting>] =
+    &[("examples", ClientWeighting::Examples, None), ("uniform", ClientWeighting::Uniform, None)];
+const HOSTINGS: &[Choice<Hosting>] = &[
+    (
+        "balanced",
+        Hosting::Balanced,
+        Some("Spread each round's clients evenly; every worker needs all the data"),
+    ),
+    ("fixed", Hosting::Fixed, Some("Client c always trains on worker c mod n")),
+];
+const STRAGGLER_POLICIES: &[Choice<StragglerWork>] =
+    &[("kept", StragglerWork::Kept, None), ("dropped", StragglerWork::Dropped, None)];
 
 /// Clients, rounds and local training.
 #[derive(Args, Clone, Debug)]
@@ -70,8 +85,8 @@ pub(crate) struct FederatedFlags {
     /// How to weight clients in the average [default: examples; uniform with --sampler by-size]
     ///
     /// The default is also uniform for a script that uses --sync-every and does not know the size of its data.
-    #[arg(long, value_name = "RULE", value_enum)]
-    pub(crate) client_weighting: Option<WeightingFlag>,
+    #[arg(long, value_name = "RULE", value_parser = one_of(WEIGHTINGS))]
+    pub(crate) client_weighting: Option<ClientWeighting>,
     /// How to combine a round's updates: mean, median, trimmed:K or FILE:NAME
     ///
     /// median and trimmed:K are unweighted, and work on each parameter separately. trimmed:K omits the K largest and
@@ -86,8 +101,8 @@ pub(crate) struct FederatedFlags {
     /// How to assign clients to workers [default: balanced; fixed with --slow-workers or --partition own]
     ///
     /// Scripts require fixed, unless they call train_clients and their clients have no state.
-    #[arg(long, value_name = "RULE", value_enum)]
-    pub(crate) hosting: Option<HostingFlag>,
+    #[arg(long, value_name = "RULE", value_parser = one_of(HOSTINGS))]
+    pub(crate) hosting: Option<Hosting>,
     /// Local epochs per client update
     #[arg(long, value_name = "N", default_value_t = 1, conflicts_with = "local_steps")]
     pub(crate) local_epochs: u32,
@@ -118,8 +133,8 @@ pub(crate) struct FederatedFlags {
     #[arg(long, value_name = "FRACTION", default_value_t = 0.0)]
     pub(crate) stragglers: f64,
     /// Whether the partial work of those clients is used
-    #[arg(long, value_name = "POLICY", value_enum, default_value_t = StragglerWorkFlag::Kept)]
-    pub(crate) straggler_work: StragglerWorkFlag,
+    #[arg(long, value_name = "POLICY", default_value = "kept", value_parser = one_of(STRAGGLER_POLICIES))]
+    pub(crate) straggler_work: StragglerWork,
 }
 
 /// Emulated slow workers, dropouts and links.
@@ -153,24 +168,4 @@ pub(crate) struct EmulationFlags {
     /// Round-trip time between a worker and the servers, such as 40ms [default: none]
     #[arg(long, value_name = "TIME")]
     pub(crate) link_latency: Option<LinkLatency>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum WeightingFlag {
-    Examples,
-    Uniform,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum HostingFlag {
-    /// Spread each round's clients evenly; every worker needs all the data
-    Balanced,
-    /// Client c always trains on worker c mod n
-    Fixed,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum StragglerWorkFlag {
-    Kept,
-    Dropped,
 }

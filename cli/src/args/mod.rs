@@ -22,8 +22,7 @@ use std::ffi::OsString;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 pub(crate) use compare::{CompareFlags, ModeSetting, Paper, ReportFlags, ReproduceFlags, Rows};
-pub(crate) use data::{DecimalFlag, MissingFlag, ScaleFlag, Task};
-pub(crate) use federated::{HostingFlag, StragglerWorkFlag, WeightingFlag};
+pub(crate) use data::{MissingFlag, ScaleFlag, Task};
 pub(crate) use files::{
     CheckpointCommand, EvalFlags, ExportFlags, IdentitiesFlags, PredictFlags, RecommendFlags, VerifyFlags,
 };
@@ -33,7 +32,7 @@ pub(crate) use mode::ModeSpec;
 pub(crate) use monitor::{DashboardFlags, DrainFlags, RunFlags, TopFlags, WatchFlags};
 pub(crate) use privacy::PrivacyFlags;
 pub(crate) use processes::WorkerProcessesFlags;
-pub(crate) use run::{BenchCommand, FlowerFlags, JoinFlags, LogFlag, PlanFlags, SourceFlags, TrainFlags};
+pub(crate) use run::{BenchCommand, FlowerFlags, JoinFlags, PlanFlags, SourceFlags, TrainFlags};
 pub(crate) use study::{
     DescribeFlags, InviteFlags, RevokeFlags, SERVE_CHANGEABLE, SERVE_FIXED, SERVE_ROOT_ONLY, ServeFlags,
     SiteFlags, SitesFlags, is_listed,

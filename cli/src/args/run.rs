@@ -2,14 +2,19 @@
 
 use std::path::PathBuf;
 
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{Args, Subcommand};
 use windlass_common::duration;
-use windlass_common::plan::{Cadence, Checkpoints, SERVERS_MAX};
+use windlass_common::plan::{Cadence, Checkpoints, LogRetention, SERVERS_MAX};
 use windlass_hosts::HostFlags;
 use windlass_transport::CongestionControl;
 
 use super::training::TrainingFlags;
-use super::values;
+use super::values::{self, Choice, one_of};
+
+const RETENTIONS: &[Choice<LogRetention>] = &[
+    ("newest", LogRetention::Newest, Some("Only the latest 100 MB")),
+    ("all", LogRetention::All, Some("Every push, which is enough to replay the run")),
+];
 
 /// Everything that goes into a plan: the training flags, or the file of an earlier plan.
 #[derive(Args, Clone, Debug)]
@@ -41,16 +46,8 @@ pub(crate) struct SourceFlags {
     /// How much of the record of pushes to retain
     ///
     /// The run's events.jsonl gets one line for each push to each shard, so it grows quickly.
-    #[arg(long, value_name = "WHICH", value_enum, default_value_t = LogFlag::Newest, help_heading = "Run")]
-    pub(crate) log: LogFlag,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum LogFlag {
-    /// Only the latest 100 MB
-    Newest,
-    /// Every push, which is enough to replay the run
-    All,
+    #[arg(long, value_name = "WHICH", default_value = "newest", value_parser = one_of(RETENTIONS), help_heading = "Run")]
+    pub(crate) log: LogRetention,
 }
 
 /// `windlass train`

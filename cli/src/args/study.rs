@@ -5,14 +5,24 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Args, ValueEnum};
+use clap::Args;
 use windlass_common::duration;
 use windlass_study::{Via, check_address, check_name};
 
 use super::data::MissingFlag;
 use super::processes::ProcessFlags;
 use super::run::SourceFlags;
-use super::values;
+use super::values::{self, Choice, one_of};
+
+const TRANSPORTS: &[Choice<Via>] = &[
+    (
+        "auto",
+        Via::Auto,
+        Some("Use tcp if HTTPS_PROXY applies or UDP gets no response for 3 s, and udp otherwise"),
+    ),
+    ("udp", Via::Udp, Some("QUIC over UDP")),
+    ("tcp", Via::Tcp, Some("QUIC inside a WebSocket over TLS, through HTTPS_PROXY if that applies")),
+];
 
 /// The flags of `windlass serve` that may change when it resumes.
 pub(crate) const SERVE_CHANGEABLE: &str = "address listen web-cert certificate-lifetime dashboard upstream via sites \
@@ -105,8 +115,8 @@ pub(crate) struct ServeFlags {
     #[arg(long, help_heading = "Combiner")]
     pub(crate) all_runs: bool,
     /// How a combiner reaches its upstream server
-    #[arg(long, value_name = "TRANSPORT", value_enum, default_value_t = ViaFlag::Auto, help_heading = "Combiner")]
-    pub(crate) via: ViaFlag,
+    #[arg(long, value_name = "TRANSPORT", default_value = "auto", value_parser = one_of(TRANSPORTS), help_heading = "Combiner")]
+    pub(crate) via: Via,
     #[command(flatten)]
     pub(crate) source: SourceFlags,
 }
@@ -185,8 +195,8 @@ pub(crate) struct SiteFlags {
     #[arg(long)]
     pub(crate) all_runs: bool,
     /// How to reach the server
-    #[arg(long, value_name = "TRANSPORT", value_enum, default_value_t = ViaFlag::Auto)]
-    pub(crate) via: ViaFlag,
+    #[arg(long, value_name = "TRANSPORT", default_value = "auto", value_parser = one_of(TRANSPORTS))]
+    pub(crate) via: Via,
     /// Test each stage of connecting and exit, without using up the invitation
     #[arg(long)]
     pub(crate) check: bool,
@@ -201,26 +211,6 @@ pub(crate) struct SiteFlags {
     /// Training script, with its arguments
     #[arg(last = true, value_name = "COMMAND")]
     pub(crate) command: Vec<OsString>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum ViaFlag {
-    /// Use tcp if HTTPS_PROXY applies or UDP gets no response for 3 s, and udp otherwise
-    Auto,
-    /// QUIC over UDP
-    Udp,
-    /// QUIC inside a WebSocket over TLS, through HTTPS_PROXY if that applies
-    Tcp,
-}
-
-impl From<ViaFlag> for Via {
-    fn from(flag: ViaFlag) -> Self {
-        match flag {
-            ViaFlag::Auto => Self::Auto,
-            ViaFlag::Udp => Self::Udp,
-            ViaFlag::Tcp => Self::Tcp,
-        }
-    }
 }
 
 fn address(text: &str) -> Result<String, String> {

@@ -2,9 +2,22 @@
 
 use std::str::FromStr;
 
+use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use windlass_common::duration;
 use windlass_common::layout::{Initializer, Variable};
 use windlass_common::plan::{Cadence, KEEP_ALL, KEEP_MAX, Sampler};
+
+/// A value of a flag: its name, the variant that it stands for, and its help.
+pub(super) type Choice<T> = (&'static str, T, Option<&'static str>);
+
+/// Parses an enum of a crate that does not depend on clap.
+pub(super) fn one_of<T: Copy + Send + Sync>(
+    choices: &'static [Choice<T>],
+) -> impl TypedValueParser<Value = T> {
+    let names = choices.iter().map(|&(name, _, help)| PossibleValue::new(name).help(help));
+    PossibleValuesParser::new(names)
+        .map(move |name| choices.iter().find(|choice| choice.0 == name).expect("clap has matched it").1)
+}
 
 /// Parses `COLUMN=VALUE,...`, where the values are one CSV row.
 pub(crate) fn categories(text: &str) -> Result<(String, Vec<String>), &'static str> {

@@ -5,7 +5,7 @@ use std::path::Path;
 use windlass_common::exit::Exit;
 use windlass_common::problem::Problem;
 use windlass_process::{Failure, Outcome, print};
-use windlass_study::{Invitation, Kind, Member, Stage, Via, check_route};
+use windlass_study::{Invitation, Kind, Member, Stage, check_route};
 
 use crate::args::SiteFlags;
 use crate::config::requires_script;
@@ -38,9 +38,8 @@ pub(super) async fn run(flags: SiteFlags) -> Outcome<()> {
 
 /// Prints the result of each stage of connecting.
 async fn check(invitation: &Invitation, directory: &Path, flags: &SiteFlags) -> Outcome<()> {
-    let via = Via::from(flags.via);
     let stages = match Member::identity_in(invitation, directory) {
-        Ok(identity) => check_route(&invitation.address, &identity, via).await,
+        Ok(identity) => check_route(&invitation.address, &identity, flags.via).await,
         Err(error) => vec![Stage { name: "identity", result: Err(error.to_string()) }],
     };
     for Stage { name, result } in &stages {

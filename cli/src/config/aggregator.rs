@@ -1,13 +1,12 @@
 //! Resolves the custom aggregation rule of a run.
 
-use windlass_common::plan::{CustomRule, Plan};
+use windlass_common::plan::{ClientWeighting, CustomRule, Plan};
 use windlass_process::{Failure, Outcome, shell};
 use windlass_ps::aggregator::rule::RuleSource;
 use windlass_runs::ModeName;
 
 use super::model_spec::ModelSpec;
 use super::run_config::RunConfig;
-use crate::args::WeightingFlag;
 
 impl RunConfig {
     /// Whether the flags of a new run select an aggregator, which needs every update in one server.
@@ -31,7 +30,7 @@ impl RunConfig {
     pub(super) fn custom_rule(&self, script: Option<&ModelSpec>) -> Outcome<Option<CustomRule>> {
         let of_app = script.and_then(|script| script.aggregates.clone()).map(CustomRule::of_app);
         let rule = self.rule_source().map(RuleSource::identify).transpose()?.or(of_app);
-        if rule.is_some() && self.settings.federated.client_weighting == Some(WeightingFlag::Uniform) {
+        if rule.is_some() && self.settings.federated.client_weighting == Some(ClientWeighting::Uniform) {
             return Err(Failure::usage("`--client-weighting` cannot be used with a custom aggregation rule")
                 .with_hint("weight the updates in the rule"));
         }

@@ -1,7 +1,7 @@
 //! Checks the flags whose validity depends on what a script declares when it joins.
 
 use windlass_common::codec::Codec;
-use windlass_common::plan::{Mode, Plan};
+use windlass_common::plan::{Hosting, Mode, Plan};
 use windlass_common::schedule::ScheduleShape;
 use windlass_process::{Failure, Outcome};
 
@@ -9,7 +9,7 @@ use super::federated::cohort_of;
 use super::model_spec::ModelSpec;
 use super::rules::RULES;
 use super::run_config::RunConfig;
-use crate::args::{Flag, HostingFlag, is_listed};
+use crate::args::{Flag, is_listed};
 
 /// The flags that configure the servers' optimizer.
 const OPTIMIZER_FLAGS: [Flag; 5] =
@@ -72,7 +72,7 @@ impl RunConfig {
             let message = format!("`--{flag}` conflicts with the script's own server optimizer, {optimizer}");
             return Err(Failure::usage(message).with_hint("omit the flag, and set this in the script"));
         }
-        if self.settings.federated.hosting == Some(HostingFlag::Balanced) && script.needs_fixed_hosting() {
+        if self.settings.federated.hosting == Some(Hosting::Balanced) && script.needs_fixed_hosting() {
             return Err(Failure::usage("`--hosting balanced` cannot be used with this script")
                 .with_hint("a client's data or state exists only on its worker, so use `--hosting fixed`"));
         }

@@ -8,7 +8,7 @@ use windlass_runs::ModeName;
 
 use super::model_spec::ModelSpec;
 use super::run_config::RunConfig;
-use crate::args::{HostingFlag, OrInf, StragglerWorkFlag, TrainingFlags, WeightingFlag};
+use crate::args::{OrInf, TrainingFlags};
 
 /// The default fraction of `--clients` in a round (McMahan et al. 2017). Otherwise, the default is all clients.
 const FRACTION: f64 = 0.1;
@@ -99,10 +99,7 @@ pub(super) fn local_work(config: &RunConfig) -> LocalWork {
         clip_norm: flags.clip_norm,
         proximal: flags.proximal,
         stragglers: flags.stragglers,
-        straggler_work: match flags.straggler_work {
-            StragglerWorkFlag::Kept => StragglerWork::Kept,
-            StragglerWorkFlag::Dropped => StragglerWork::Dropped,
-        },
+        straggler_work: flags.straggler_work,
     }
 }
 
@@ -120,7 +117,7 @@ pub(super) fn fedavg(config: &RunConfig, script: Option<&ModelSpec>) -> Fedavg {
     let declared_quorum = script.and_then(|script| script.quorum).map(|quorum| quorum.min(cohort));
     let may_miss_updates = flags.round_deadline.is_some()
         || settings.emulation.client_dropout > 0.0
-        || flags.straggler_work == StragglerWorkFlag::Dropped;
+        || flags.straggler_work == StragglerWork::Dropped;
     Fedavg {
         rounds: specified_rounds(config, script).unwrap_or(1),
         cohort,
@@ -158,14 +155,15 @@ pub(super) fn cohort_of(fraction: f64, clients: u32) -> u32 {
 pub(super) fn weights(config: &RunConfig, script: Option<&ModelSpec>) -> ClientWeighting {
     let flags = &config.settings.federated;
     let lacks_sizes = script.is_some_and(|script| script.share.is_some() && script.examples == 0);
-    match flags.client_weighting {
-        None if config.settings.privacy.dp_clip.is_some() => ClientWeighting::Uniform,
-        None if lacks_sizes && config.settings.mode.sync_every.is_some() => ClientWeighting::Uniform,
+    let is_uniform = config.settings.privacy.dp_clip.is_some()
+        || lacks_sizes && config.settings.mode.sync_every.is_some()
         // Large clients are already selected more often, and would otherwise count twice.
-        None if flags.sampler == Sampler::BySize => ClientWeighting::Uniform,
-        None | Some(WeightingFlag::Examples) => ClientWeighting::Examples,
-        Some(WeightingFlag::Uniform) => ClientWeighting::Uniform,
-    }
+        || flags.sampler == Sampler::BySize;
+    flags.client_weighting.unwrap_or(if is_uniform {
+        ClientWeighting::Uniform
+    } else {
+        ClientWeighting::Examples
+    })
 }
 
 pub(super) fn hosting(config: &RunConfig, script: Option<&ModelSpec>) -> Hosting {
@@ -173,11 +171,7 @@ pub(super) fn hosting(config: &RunConfig, script: Option<&ModelSpec>) -> Hosting
     let must_be_fixed = settings.emulation.slow_workers > 0
         || settings.federated.partition == Partition::Own
         || script.is_some_and(ModelSpec::needs_fixed_hosting);
-    match settings.federated.hosting {
-        Some(HostingFlag::Fixed) => Hosting::Fixed,
-        None if must_be_fixed => Hosting::Fixed,
-        Some(HostingFlag::Balanced) | None => Hosting::Balanced,
-    }
+    settings.federated.hosting.unwrap_or(if must_be_fixed { Hosting::Fixed } else { Hosting::Balanced })
 }
 
 /// The number of rounds that processes about as many examples as the plan's epochs.

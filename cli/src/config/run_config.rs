@@ -16,9 +16,7 @@ use windlass_worker::data::is_table;
 use super::budget::Budget;
 use super::model_spec::ModelSpec;
 use super::placeholders;
-use crate::args::{
-    Flag, FlowerFlags, Given, LearningRate, LogFlag, MembershipFlag, SourceFlags, TrainingFlags,
-};
+use crate::args::{Flag, FlowerFlags, Given, LearningRate, MembershipFlag, SourceFlags, TrainingFlags};
 
 /// The default learning rate grows with the number of gradients per step, up to this factor.
 pub(super) const LR_FACTOR_MAX: u32 = 4;
@@ -164,10 +162,7 @@ impl RunConfig {
                 adaptive: !given.has(Flag::CheckpointEvery),
                 keep: flags.keep,
             },
-            log: match flags.log {
-                LogFlag::Newest => LogRetention::Newest,
-                LogFlag::All => LogRetention::All,
-            },
+            log: flags.log,
             stored_plan: flags.plan.as_deref().map(read_plan).transpose()?,
             ..Self::without_checkpoints(workload, flags.training.clone(), given)
         })

@@ -5,7 +5,7 @@ use windlass_common::layout::{Layout, Variable};
 use windlass_common::optimizer::Optimizer;
 use windlass_common::placement::Placement;
 use windlass_common::plan::{
-    DecimalSeparator, POLYNOMIAL_EXPONENT, Partition, SERVERS_MAX, Schema, StalenessScaling, Topology,
+    POLYNOMIAL_EXPONENT, Partition, SERVERS_MAX, Schema, StalenessScaling, Topology,
 };
 use windlass_process::{Failure, OrExit, Outcome};
 use windlass_runs::evaluation::family::Family;
@@ -13,7 +13,7 @@ use windlass_runs::evaluation::family::Family;
 use super::family;
 use super::model_spec::ModelSpec;
 use super::run_config::RunConfig;
-use crate::args::{DecimalFlag, LearningRate, MembershipFlag, MissingFlag, OrInf};
+use crate::args::{LearningRate, MembershipFlag, MissingFlag, OrInf};
 
 /// The default number of servers, unless the nodes are known.
 const SERVERS: u32 = 2;
@@ -78,10 +78,7 @@ impl RunConfig {
             classes: flags.classes.clone(),
             categories: flags.categories.iter().cloned().collect(),
             dropped: flags.drop_column.clone(),
-            decimal: flags.decimal.map(|flag| match flag {
-                DecimalFlag::Point => DecimalSeparator::Point,
-                DecimalFlag::Comma => DecimalSeparator::Comma,
-            }),
+            decimal: flags.decimal,
             missing: (flags.missing == Some(MissingFlag::Mean)).then(Vec::new),
             ..Schema::default()
         }

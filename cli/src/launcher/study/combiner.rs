@@ -52,7 +52,7 @@ pub(crate) async fn serve(
 ) -> Outcome<()> {
     let program = std::env::current_exe().or_exit(Exit::System)?;
     let (invitation, upstream) = (load_invitation(invitation, Kind::Combiner)?, flags.study.join(UPSTREAM));
-    let member = Member::open(invitation, &upstream, (flags.via.into(), false), remark).map_err(failure)?;
+    let member = Member::open(invitation, &upstream, (flags.via, false), remark).map_err(failure)?;
     remark(&format!("this combiner's key is {}", member.fingerprint()));
     let mut combiner = Combiner { flags, given, name: study.name().to_owned(), member };
     let plan = interrupts.race(combiner.enter_run()).await??;

@@ -38,8 +38,8 @@ pub(crate) async fn run(
     interrupts: &mut Interrupts,
 ) -> Outcome<()> {
     let (name, study) = (invitation.name.clone(), invitation.study.clone());
-    let mut member = Member::open(invitation, directory, (flags.via.into(), flags.validate_only), remark)
-        .map_err(failure)?;
+    let mut member =
+        Member::open(invitation, directory, (flags.via, flags.validate_only), remark).map_err(failure)?;
     remark(&format!("{name} takes part in {study} with the key {}", member.fingerprint()));
     let mut trainer = None;
     let result = tokio::select! {
