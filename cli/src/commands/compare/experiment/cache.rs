@@ -80,13 +80,13 @@ pub(crate) enum State {
 
 /// How a run ended, and what it depended on.
 #[derive(Debug, Serialize, Deserialize)]
-struct Record {
+pub(super) struct Record {
     /// 0 in the first format, which had no number.
     #[serde(default)]
     format: u32,
-    ended: RunStatus,
+    pub(super) ended: RunStatus,
     /// `None` before format 4.
-    state: Option<State>,
+    pub(super) state: Option<State>,
     /// The key of a script's run.
     #[serde(default, skip_serializing_if = "Value::is_null")]
     key: Value,
@@ -95,7 +95,7 @@ struct Record {
     hosts: Value,
     /// The user's modules that the script or the aggregation rule imported.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    sources: FileHashes,
+    pub(super) sources: FileHashes,
 }
 
 impl Record {
@@ -136,33 +136,19 @@ fn numbered(base: &Path) -> (Vec<PathBuf>, PathBuf) {
     (existing.collect(), (1..u32::MAX).map(nth).find(|path| !path.exists()).unwrap_or_default())
 }
 
-/// A finished run that matches an experiment.
-pub(super) struct Found {
-    pub(super) directory: PathBuf,
-    pub(super) status: RunStatus,
-    pub(super) sources: FileHashes,
-    /// `None` if an earlier version has made the run.
-    pub(super) state: Option<State>,
-}
-
 /// Looks for matching runs in `base`, `base.2`, `base.3` and so on.
 pub(super) fn find(
     base: &Path,
     (key, hosts): (&Key, &Value),
     time_limit: Option<Duration>,
-) -> Outcome<Vec<Found>> {
+) -> Outcome<Vec<(PathBuf, Record)>> {
     let mut found = Vec::new();
     for directory in numbered(base).0 {
         if let Some(record) = read_record(&directory)?
             && record.hosts == *hosts
             && record.is_reusable(&directory, key, time_limit)
         {
-            found.push(Found {
-                directory,
-                status: record.ended,
-                sources: record.sources,
-                state: record.state,
-            });
+            found.push((directory, record));
         }
     }
     Ok(found)

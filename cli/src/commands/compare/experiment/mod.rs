@@ -99,18 +99,16 @@ impl Experiment {
         let hosts = self.cluster.as_deref().map(Cluster::key).unwrap_or_default();
         let mut outdated = Vec::new();
         for base in self.adopted_as.iter().chain([&self.directory]) {
-            for cache::Found { directory, status, sources, state } in
-                cache::find(base, (&key, &hosts), self.time_limit)?
-            {
+            for (directory, record) in cache::find(base, (&key, &hosts), self.time_limit)? {
                 let has_report = || self.collection.out.join(REPORT_FILE).exists();
-                let is_reported = state.map_or_else(has_report, |state| state == State::Reported);
+                let is_reported = record.state.map_or_else(has_report, |state| state == State::Reported);
                 if planned.is_some() || self.script.reuses_reported || !is_reported {
                     self.script.metric.iter().try_for_each(|choice| choice.save(&directory))?;
                     return Ok(ExperimentResult {
                         directory,
-                        status,
+                        status: record.ended,
                         is_cached: true,
-                        sources: Sources::unchanged(sources),
+                        sources: Sources::unchanged(record.sources),
                     });
                 }
                 remark_once(
