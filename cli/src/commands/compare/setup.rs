@@ -15,7 +15,7 @@ use windlass_runs::run_dir::script_files::Collection;
 use windlass_runs::run_dir::{self, BASELINES, RUNS, script_name};
 
 use super::conditions::Conditions;
-use super::experiment::{Experiment, ScriptOptions};
+use super::experiment::Experiment;
 use crate::args::{CompareFlags, Flag, Given, ModeSpec};
 use crate::config::built_in_name;
 use crate::launcher::check_target_range;
@@ -220,13 +220,11 @@ impl Setup {
         Ok(Experiment {
             directory: self.out.join(candidate.directory(lr, seed)),
             adopted_as: None,
-            script: ScriptOptions {
-                metric: self.is_script().then(|| MetricChoice {
-                    metric: self.flags.training.optimization.metric.clone(),
-                    pattern: self.flags.metric_pattern.as_ref().map(|pattern| pattern.as_str().to_owned()),
-                }),
-                reuses_reported: self.flags.reuse,
-            },
+            metric: self.is_script().then(|| MetricChoice {
+                metric: self.flags.training.optimization.metric.clone(),
+                pattern: self.flags.metric_pattern.as_ref().map(|pattern| pattern.as_str().to_owned()),
+            }),
+            reuses_reported: self.flags.reuse,
             config,
             stop_at: None,
             time_limit: self.flags.time_limit,

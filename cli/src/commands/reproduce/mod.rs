@@ -99,7 +99,8 @@ fn experiment(flags: &ReproduceFlags, row: &Row, lr: f64, seed: u64) -> Outcome<
         stop_at: Some(row.target),
         time_limit: Some(TIME_LIMIT),
         adopted_as: None,
-        script: Default::default(),
+        metric: None,
+        reuses_reported: false,
         collection: Default::default(),
     })
 }

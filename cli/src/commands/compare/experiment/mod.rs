@@ -43,15 +43,10 @@ pub(crate) struct Experiment {
     pub(crate) time_limit: Option<Duration>,
     pub(crate) collection: Collection,
     pub(crate) cluster: Option<Arc<Cluster>>,
-    pub(crate) script: ScriptOptions,
-}
-
-/// What only the experiments of a script have.
-#[derive(Debug, Default)]
-pub(crate) struct ScriptOptions {
-    pub(super) metric: Option<MetricChoice>,
-    /// Whether the runs of finished comparisons count. The script's data may have changed since.
-    pub(super) reuses_reported: bool,
+    /// The metric of a script.
+    pub(crate) metric: Option<MetricChoice>,
+    /// Whether the runs of finished comparisons count. A script's data may have changed since.
+    pub(crate) reuses_reported: bool,
 }
 
 /// An experiment that has ended.
@@ -102,8 +97,8 @@ impl Experiment {
             for (directory, record) in cache::find(base, (&key, &hosts), self.time_limit)? {
                 let has_report = || self.collection.out.join(REPORT_FILE).exists();
                 let is_reported = record.state.map_or_else(has_report, |state| state == State::Reported);
-                if planned.is_some() || self.script.reuses_reported || !is_reported {
-                    self.script.metric.iter().try_for_each(|choice| choice.save(&directory))?;
+                if planned.is_some() || self.reuses_reported || !is_reported {
+                    self.metric.iter().try_for_each(|choice| choice.save(&directory))?;
                     return Ok(ExperimentResult {
                         directory,
                         status: record.ended,
@@ -124,7 +119,7 @@ impl Experiment {
         let modules = ImportedModules::new(self.config.workload.script().unwrap_or_default())?;
         self.collect(CollectionStep::Begin(directory.clone()), interrupts).await?;
         cache::begin(&directory)?;
-        self.script.metric.iter().try_for_each(|choice| choice.save(&directory))?;
+        self.metric.iter().try_for_each(|choice| choice.save(&directory))?;
         let ended = self.launch(start, self.options(modules.file(), overlap), interrupts).await;
         // The next command would otherwise take what the user has saved there in the meantime for this run's.
         let failure = ended.inspect_err(|_| drop(self.collection.check()))?;
