@@ -143,7 +143,7 @@ impl Setup {
     pub(super) fn place_on(&mut self, cluster: &Arc<Cluster>) -> Outcome<()> {
         for Group { conditions, .. } in &self.groups {
             for &mode in conditions.modes() {
-                let mut config = conditions.config(mode, conditions.untuned_lr(mode)?)?;
+                let mut config = conditions.untuned_config(mode)?;
                 config.nodes = cluster.nodes();
                 cluster.check(config.settings.cluster.workers, config.servers_max())?;
             }

@@ -96,12 +96,12 @@ impl Conditions {
         this.check_effects()?;
         varied.into_iter().try_for_each(|(flag, value)| this.check_all_follow(flag, value, flags))?;
         this.add_defaults()?;
-        let first = this.config(this.modes[0], this.untuned_lr(this.modes[0])?)?;
+        let first = this.untuned_config(this.modes[0])?;
         if let Some(model) = first.hashed_model_for_data(&first.draft("any")?) {
             this.shared.set(Flag::Model, model, |it, name| it.data.model = Some(name.into()));
             this.check_effects()?;
         }
-        let draft = |&mode: &ModeSpec| this.config(mode, this.untuned_lr(mode)?)?.draft("any");
+        let draft = |&mode: &ModeSpec| this.untuned_config(mode)?.draft("any");
         let drafts = this.modes.iter().map(draft).collect::<Outcome<Vec<_>>>()?;
         // An aggregator implies one server. The other rows get the same, unless they need more for standbys.
         if drafts.iter().any(|plan| !plan.aggregator.is_none())
@@ -147,17 +147,14 @@ impl Conditions {
         if self.workload.script().is_some() && !self.has_lr_placeholder() {
             return Ok(None);
         }
-        Ok(Some(match self.lr_flag(mode) {
-            Some(LearningRate::Value(lr)) => lr,
-            _ if self.has_lr_placeholder() => SCRIPT_LR,
-            _ => self
-                .config_of(
-                    mode,
-                    self.flags_of(mode).filter(|flag| !is_lr(flag) && flag != Flag::ServerLr),
-                    None,
-                )?
-                .base_lr()?,
-        }))
+        match self.lr_flag(mode) {
+            Some(LearningRate::Value(lr)) => Ok(Some(lr)),
+            _ if self.has_lr_placeholder() => Ok(Some(SCRIPT_LR)),
+            _ => {
+                let flags = self.flags_of(mode).filter(|flag| !is_lr(flag) && flag != Flag::ServerLr);
+                self.config_of(mode, flags, None)?.base_lr().map(Some)
+            }
+        }
     }
 
     /// The run of one mode. `lr` is that of its gradient steps, as in [`Self::untuned_lr`].
@@ -178,6 +175,11 @@ impl Conditions {
         }
         flags.server_lr.into_iter().for_each(|lr| set_lr(&mut flags, lr));
         self.config_of(mode, flags.filter(|flag| flag != Flag::ServerLr), script_lr)
+    }
+
+    /// [`Self::config`] with the learning rate of [`Self::untuned_lr`].
+    pub(crate) fn untuned_config(&self, mode: ModeSpec) -> Outcome<RunConfig> {
+        self.config(mode, self.untuned_lr(mode)?)
     }
 
     /// The conditions of one worker that trains a built-in model on the pooled data of `clients` clients, without
@@ -213,7 +215,7 @@ impl Conditions {
     pub(crate) fn resolve_budget(&mut self) -> Outcome<Planned> {
         let fedavg = self.modes.iter().find(|mode| mode.name == ModeName::Fedavg);
         let mode = *fedavg.unwrap_or(&self.modes[0]);
-        let config = self.config(mode, self.untuned_lr(mode)?)?;
+        let config = self.untuned_config(mode)?;
         let planned = config.plan("any", None)?;
         let interval = match config.settings.optimization.evaluate_every {
             None => EvaluateEvery::Default,
@@ -229,7 +231,7 @@ impl Conditions {
         self.budget = Some(budget);
         // Whether a row can be private depends on the data's scaling and on its rounds, which a draft lacks.
         for &mode in self.modes.iter().filter(|&&mode| self.flags_of(mode).has(Flag::DpClip)) {
-            self.config(mode, self.untuned_lr(mode)?)?.plan("any", None)?;
+            self.untuned_config(mode)?.plan("any", None)?;
         }
         Ok(planned)
     }
@@ -239,7 +241,7 @@ impl Conditions {
         let mut modes = self.modes.clone();
         modes.sort_by_key(|mode| mode.name != ModeName::Fedavg);
         for (index, mode) in modes.into_iter().enumerate() {
-            let mut plan = self.config(mode, self.untuned_lr(mode)?)?.draft("any")?;
+            let mut plan = self.untuned_config(mode)?.draft("any")?;
             plan.data.train_examples = with_data.data.train_examples;
             let update = examples_per_update(&plan);
             let (wanted, trained) = match mode.name {
