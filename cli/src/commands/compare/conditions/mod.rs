@@ -292,10 +292,7 @@ impl Conditions {
     /// The shared flags that a mode inherits, and its own.
     fn flags_of(&self, mode: ModeSpec) -> FlagSet {
         let mut flags = self.shared.filter(|flag| self.inherits(mode, flag));
-        self.own
-            .iter()
-            .filter(|own| mode.is_called(&own.row))
-            .for_each(|own| flags.extend(&own.value, |_| true));
+        self.own_of(mode).for_each(|own| flags.extend(&own.value, |_| true));
         flags
     }
 
@@ -308,8 +305,13 @@ impl Conditions {
             .or(flags.values.optimization.lr)
     }
 
+    /// The values of `--set` for a mode.
+    fn own_of(&self, mode: ModeSpec) -> impl Iterator<Item = &ModeSetting> {
+        self.own.iter().filter(move |own| mode.is_called(&own.row))
+    }
+
     fn has_own(&self, mode: ModeSpec, flag: Flag) -> bool {
-        self.own.iter().any(|own| mode.is_called(&own.row) && own.flag == flag)
+        self.own_of(mode).any(|own| own.flag == flag)
     }
 
     fn has_only_rounds(&self) -> bool {
@@ -318,12 +320,11 @@ impl Conditions {
 
     /// Whether `--set` turns on differential privacy for other rows, but not for this one.
     fn is_nonprivate_reference(&self, mode: ModeSpec) -> bool {
+        let is_of_privacy =
+            |flag| matches!(flag, Flag::DpClip | Flag::DpEpsilon | Flag::DpNoise | Flag::DpDelta);
         !self.shared.has(Flag::DpClip)
             && self.modes.iter().any(|&other| self.has_own(other, Flag::DpClip))
-            && !self.own.iter().any(|own| {
-                mode.is_called(&own.row)
-                    && matches!(own.flag, Flag::DpClip | Flag::DpEpsilon | Flag::DpNoise | Flag::DpDelta)
-            })
+            && !self.own_of(mode).any(|own| is_of_privacy(own.flag))
     }
 
     fn trains_clients(&self, mode: ModeSpec) -> bool {
