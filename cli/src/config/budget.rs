@@ -7,7 +7,7 @@ use windlass_runs::work::{examples_in_epochs, examples_in_rounds, rounds_for};
 use crate::ui::format::pluralize;
 
 /// By default, models are evaluated this often per epoch, within limits for the whole run.
-const EVALUATIONS_PER_EPOCH: u64 = 10;
+pub(super) const EVALUATIONS_PER_EPOCH: u64 = 10;
 const EVALUATIONS_MIN: u64 = 20;
 const EVALUATIONS_MAX: u64 = 200;
 

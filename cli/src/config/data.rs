@@ -14,7 +14,7 @@ use windlass_runs::evaluation::load_data;
 use windlass_runs::run_dir::{MODEL_FILE, PLAN_FILE, read_plan};
 use windlass_worker::data;
 
-use super::budget::warn_if_never_evaluated;
+use super::budget::{EVALUATIONS_PER_EPOCH, warn_if_never_evaluated};
 use super::model_spec::ModelSpec;
 use super::run_config::{RunConfig, Workload, data_source, utf8};
 use super::{family, federated, model_choice, privacy, recommender, rules};
@@ -200,12 +200,14 @@ impl RunConfig {
     fn evaluation_interval(&self, plan: &Plan, script: Option<&ModelSpec>) -> u64 {
         let needs_snapshots =
             script.is_none_or(|script| script.evaluates) || self.checkpoints.keep == KEEP_ALL;
+        let per_epoch = if self.is_compared { EVALUATIONS_PER_EPOCH } else { 1 };
         self.settings.optimization.evaluate_every.unwrap_or(match plan.goal() {
             _ if !needs_snapshots => EVALUATE_NEVER,
             Goal::Rounds(_) => 1,
             Goal::Examples(_) if script.is_some_and(|script| script.examples == 0) => EVALUATE_AT_ENDS,
-            Goal::Examples(_) => family::evaluation_interval(plan)
-                .unwrap_or((plan.data.train_examples / self.evaluations_per_epoch).max(1)),
+            Goal::Examples(_) => {
+                family::evaluation_interval(plan).unwrap_or((plan.data.train_examples / per_epoch).max(1))
+            }
         })
     }
 }

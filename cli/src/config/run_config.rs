@@ -104,8 +104,6 @@ pub(crate) struct RunConfig {
     pub(super) ranks: Option<u32>,
     /// The value of `--server-nodes`, or 0.
     server_nodes: u32,
-    /// How often to evaluate in modes without rounds, unless `--evaluate-every` is given.
-    pub(crate) evaluations_per_epoch: u64,
     /// Whether the run is part of a comparison, so that its length must not depend on its mode or its workers.
     pub(crate) is_compared: bool,
     /// Whether the run stands for a script on its own, which would pay nothing for traffic.
@@ -189,7 +187,6 @@ impl RunConfig {
             init_from: None,
             ranks: None,
             server_nodes: 0,
-            evaluations_per_epoch: 1,
             is_compared: false,
             is_alone: false,
             has_sample: false,

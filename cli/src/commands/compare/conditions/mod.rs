@@ -22,8 +22,6 @@ use modes::{SHARED, check_modes, check_varied, find_row};
 
 /// The default number of clients, if any mode is federated.
 const CLIENTS: u32 = 100;
-/// How often a script that declares the size of its data is evaluated.
-const SCRIPT_EVALUATIONS_PER_EPOCH: u64 = 10;
 /// The factor by which whole updates may change the budget that the user asked for.
 const ROUNDING_MAX: f64 = 1.25;
 /// The flags that a baseline takes besides the shared ones, and those that it takes unless all modes are federated.
@@ -284,7 +282,7 @@ impl Conditions {
         let mut config =
             RunConfig::without_checkpoints(workload, TrainingFlags { command, ..flags.values }, given);
         config.script_lr = script_lr;
-        (config.budget, config.evaluations_per_epoch) = (self.budget, SCRIPT_EVALUATIONS_PER_EPOCH);
+        config.budget = self.budget;
         config.is_compared = true;
         Ok(config)
     }
