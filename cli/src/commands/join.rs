@@ -27,8 +27,9 @@ pub(super) async fn run(flags: &JoinFlags, given: Given, started: SystemTime) ->
             .with_hint("pass a name or an address without a port"));
     }
     let mut interrupts = Interrupts::listen()?;
-    let config = RunConfig::new(&flags.train.source, given)?.with_init_from(flags.train.init_from.clone());
-    let config = config.with_server_nodes(flags.server_nodes.unwrap_or(0));
+    let mut config = RunConfig::new(&flags.train.source, given)?;
+    config.init_from.clone_from(&flags.train.init_from);
+    config.server_nodes = flags.server_nodes.unwrap_or(0);
     let server_nodes = config.server_nodes();
     let (workers, workers_max) = (config.specified_workers(), config.specified_workers_max());
     let rank = Rank::find(|name| std::env::var(name).ok(), workers, workers_max, server_nodes)?;

@@ -46,7 +46,8 @@ pub(super) async fn run(
         }
     };
     config.nodes = cluster.iter().flat_map(|cluster| cluster.nodes()).collect();
-    let config = config.with_init_from(flags.init_from.clone()).with_random_seed(None);
+    config.init_from.clone_from(&flags.init_from);
+    let config = config.with_random_seed(None);
     let options = LaunchOptions { cluster, ..LaunchOptions::from_flags(flags, started) };
     launch(&config, start, options, flags.dashboard, &mut Interrupts::listen()?).await
 }

@@ -103,7 +103,7 @@ pub(crate) struct RunConfig {
     /// The number of ranks with a worker under `windlass join`.
     pub(super) ranks: Option<u32>,
     /// The value of `--server-nodes`, or 0.
-    server_nodes: u32,
+    pub(crate) server_nodes: u32,
     /// Whether the run is part of a comparison, so that its length must not depend on its mode or its workers.
     pub(crate) is_compared: bool,
     /// Whether the run stands for a script on its own, which would pay nothing for traffic.
@@ -197,16 +197,6 @@ impl RunConfig {
         }
     }
 
-    /// Starts the run from the parameters of this model.
-    pub(crate) fn with_init_from(self, init_from: Option<PathBuf>) -> Self {
-        Self { init_from, ..self }
-    }
-
-    /// Whether the command has `--resume`.
-    pub(crate) fn is_resumed(&self) -> bool {
-        self.given.has("resume")
-    }
-
     /// Whether the run trains a script, and the user has not chosen its seed.
     pub(crate) fn has_random_seed(&self) -> bool {
         self.workload.script().is_some() && !self.given.has(Flag::Seed) && self.stored_plan.is_none()
@@ -219,11 +209,6 @@ impl RunConfig {
             self.settings.optimization.seed = entropy % RANDOM_SEEDS;
         }
         self
-    }
-
-    /// Puts the shards on this many nodes without a worker, or beside the workers if it is 0.
-    pub(crate) fn with_server_nodes(self, server_nodes: u32) -> Self {
-        Self { server_nodes, ..self }
     }
 
     /// The number of nodes without a worker that `--server-nodes` or `--plan` specifies, or 0.

@@ -21,7 +21,7 @@ use crate::testing::{script_plan, script_spec};
 fn config(flags: &str) -> RunConfig {
     let (command, given) = args::parse(format!("windlass train {flags}").split_whitespace()).unwrap();
     let Command::Train(train) = command else { unreachable!() };
-    RunConfig::new(&train.source, given).unwrap().with_init_from(train.init_from)
+    RunConfig { init_from: train.init_from, ..RunConfig::new(&train.source, given).unwrap() }
 }
 
 fn draft(flags: &str) -> Plan {

@@ -21,7 +21,7 @@ pub(super) fn hints(failure: &Failure, run: &PreparedRun, outcome: &RunOutcome) 
     if !has_lost_script || options.is_compared {
         return Vec::from_iter(resume);
     }
-    let start_over = match (options.node.is_some(), config.is_resumed()) {
+    let start_over = match (options.node.is_some(), config.given.has("resume")) {
         (true, _) => "to start over, run the same command with a new run directory on every node".to_owned(),
         (false, true) => {
             "to start over, repeat the command that began the run, with a new run directory".to_owned()
