@@ -46,14 +46,10 @@ pub(super) async fn train(
             let message = format!("the run on the pooled data did not complete (see {})", log.display());
             return Err(Failure::new(Exit::Run, message));
         }
-        Run::NotStarted { status, .. } => {
-            let reason = if let RunStatus::Failed { reason } = status {
-                reason
-            } else {
-                "the run did not start".into()
-            };
+        Run::NotStarted { status: RunStatus::Failed { reason }, .. } => {
             return Err(Failure::new(Exit::Run, reason));
         }
+        Run::NotStarted { .. } => return Err(Failure::new(Exit::Run, "the run did not start")),
     };
     let key = record.plan.to_text();
     let cached = std::fs::read_to_string(setup.out.join(CACHE_FILE))

@@ -46,13 +46,11 @@ pub(super) async fn run(flags: CompareFlags, given: Given, cluster: Option<Arc<C
         cluster.produces(&setup.out);
         interrupts.race(cluster.end_run()).await?;
     }
-    match comparison.has_result() {
-        true => Ok(()),
-        false => {
-            Err(Failure::new(Exit::Run, "every run of the comparison has failed, diverged or timed out")
-                .with_hint("the report gives the reason for each"))
-        }
+    if !comparison.has_result() {
+        return Err(Failure::new(Exit::Run, "every run of the comparison has failed, diverged or timed out")
+            .with_hint("the report gives the reason for each"));
     }
+    Ok(())
 }
 
 /// Returns what the report needs, and the directories of all runs of a script.

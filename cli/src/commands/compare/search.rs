@@ -63,15 +63,11 @@ impl Search {
         let Some(best) = best(trials).map(|index| trials[index].0) else { return down };
         let metrics = || trials.iter().filter_map(|trial| Some(trial.1?.metric));
         let (worst, top) = (metrics().fold(f64::MAX, f64::min), metrics().fold(f64::MIN, f64::max));
+        let is_tied = trials.iter().all(|trial| trial.1 == trials[0].1);
         match self.start {
             // Equal results do not show the direction.
-            Start::Grid(_) if trials.iter().all(|trial| trial.1 == trials[0].1) => {
-                if below <= above {
-                    down
-                } else {
-                    up
-                }
-            }
+            Start::Grid(_) if is_tied && below <= above => down,
+            Start::Grid(_) if is_tied => up,
             _ if best == lowest => down,
             // Where this row collapses to guessing, only noise tells its trials apart.
             Start::Neighbor { metric, .. } if best != highest && top - worst < (metric - top) / 10.0 => down,

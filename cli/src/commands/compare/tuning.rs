@@ -87,16 +87,13 @@ impl Tuner {
         for (index, neighbor) in schedule(setup) {
             let candidate = &setup.candidates[index];
             let is_coarse = setup.is_script() && setup.flags.grid.is_empty();
-            let search = match neighbor.and_then(|other| tuned[other].as_ref()) {
-                Some(&Tuned { lr, score: Some(Score { metric, .. }), .. }) => Search {
-                    start: Start::Neighbor { lr, metric },
-                    step: if is_coarse { HALF } else { THIRD },
-                },
-                _ => Search {
-                    start: Start::Grid(grid(setup, candidate)?),
-                    step: if is_coarse { DECADE } else { THIRD },
-                },
+            let (start, coarse_step) = match neighbor.and_then(|other| tuned[other].as_ref()) {
+                Some(&Tuned { lr, score: Some(Score { metric, .. }), .. }) => {
+                    (Start::Neighbor { lr, metric }, HALF)
+                }
+                _ => (Start::Grid(grid(setup, candidate)?), DECADE),
             };
+            let search = Search { start, step: if is_coarse { coarse_step } else { THIRD } };
             runner.countdown.begin_search(usual_trials(setup, neighbor.is_some()));
             tuned[index] = Some(self.search(candidate, &search, runner).await?);
             runner.countdown.end_search();
