@@ -75,24 +75,17 @@ impl RunConfig {
 
     /// The training flags that the user has typed, and for which this plan has another setting.
     pub(crate) fn flags_overridden_by(&self, plan: &Plan) -> Vec<Flag> {
-        let differs = |rule: &&Rule| match rule.on_resume {
-            OnResume::Keeps(agrees) => !agrees(self, plan),
-            _ => {
-                let (flags, federated) = (&self.settings.optimization, &self.settings.federated);
-                match (rule.flag, &plan.mode) {
-                    (Flag::Lr, _) => self.lr().ok().flatten().is_some_and(|lr| lr != plan.schedule.rate),
-                    (Flag::LocalLr, mode) => {
-                        mode.local().is_some_and(|local| local.rate != federated.local_lr)
-                    }
-                    (Flag::Rounds, Mode::Fedavg(fedavg)) => federated.rounds != Some(fedavg.rounds),
-                    (Flag::Epochs, _) => flags.epochs != Some(plan.training.passes),
-                    (Flag::Schedule, _) => flags.schedule.as_ref() != Some(&plan.schedule.shape),
-                    (Flag::Warmup, _) => flags.warmup != Some(plan.schedule.warm_up),
-                    _ => false,
-                }
-            }
+        let (flags, federated) = (&self.settings.optimization, &self.settings.federated);
+        let differs = |rule: &&Rule| match (rule.flag, &plan.mode) {
+            (Flag::Lr, _) => self.lr().ok().flatten().is_some_and(|lr| lr != plan.schedule.rate),
+            (Flag::LocalLr, mode) => mode.local().is_some_and(|local| local.rate != federated.local_lr),
+            (Flag::Rounds, Mode::Fedavg(fedavg)) => federated.rounds != Some(fedavg.rounds),
+            (Flag::Epochs, _) => flags.epochs != Some(plan.training.passes),
+            (Flag::Schedule, _) => flags.schedule.as_ref() != Some(&plan.schedule.shape),
+            (Flag::Warmup, _) => flags.warmup != Some(plan.schedule.warm_up),
+            _ => matches!(rule.on_resume, OnResume::Keeps(agrees) if !agrees(self, plan)),
         };
-        RULES.iter().filter(|rule| self.given.has(rule.flag)).filter(differs).map(|rule| rule.flag).collect()
+        rules::typed(self).filter(differs).map(|rule| rule.flag).collect()
     }
 
     fn check_workload(&self, plan: &Plan) -> Outcome<()> {
@@ -239,12 +232,11 @@ impl RunConfig {
 }
 
 fn differing_flag(plan: &Plan, flag: Flag, is_typed: bool) -> Failure {
-    match is_typed {
-        true => fixed_setting(plan, &format!("`--{flag}` differs from the value that it started with")),
-        false => {
-            fixed_setting(plan, &format!("it started with a different `--{flag}`, which this command omits"))
-        }
-    }
+    let problem = match is_typed {
+        true => format!("`--{flag}` differs from the value that it started with"),
+        false => format!("it started with a different `--{flag}`, which this command omits"),
+    };
+    fixed_setting(plan, &problem)
 }
 
 fn fixed_setting(plan: &Plan, problem: &str) -> Failure {

@@ -341,7 +341,7 @@ fn local_steps_need_a_script() -> Failure {
 }
 
 /// The rules of the flags that the user typed.
-fn typed(config: &RunConfig) -> impl Iterator<Item = &'static Rule> {
+pub(super) fn typed(config: &RunConfig) -> impl Iterator<Item = &'static Rule> {
     RULES.iter().filter(|rule| config.given.has(rule.flag))
 }
 
