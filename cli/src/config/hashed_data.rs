@@ -34,18 +34,13 @@ impl RunConfig {
     pub(super) fn scan_hashed_data(&self, plan: &mut Plan, path: &Path) -> Outcome<f64> {
         static SCANS: Memo<Scan> = Memo::new();
         let Some(mut table) = Table::open(plan, path, !self.given.has(Flag::LabelColumn))? else {
+            if let Err(reason @ DataError::Invalid { .. }) = TextFiles::require(path, None) {
+                return Err(Failure::of(Exit::Input, reason));
+            }
             let message =
                 format!("the model {} needs a table, and {} has none", plan.model.name, path.display());
-            let reason = TextFiles::require(path, None)
-                .err()
-                .filter(|error| matches!(error, DataError::Invalid { .. }));
-            return Err(reason.map_or_else(
-                || {
-                    Failure::new(Exit::Input, message).with_hint(
-                        "pass `--data` with a CSV, TSV, LIBSVM or Parquet file, or a directory of such files",
-                    )
-                },
-                |reason| Failure::of(Exit::Input, reason),
+            return Err(Failure::new(Exit::Input, message).with_hint(
+                "pass `--data` with a CSV, TSV, LIBSVM or Parquet file, or a directory of such files",
             ));
         };
         let initial = self.initial_hashed_plan(plan)?;
