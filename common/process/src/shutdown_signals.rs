@@ -45,12 +45,7 @@ impl ShutdownSignals {
             let is_terminate = tokio::select! {
                 _ = self.interrupt.recv() => false,
                 _ = self.terminate.recv() => true,
-                _ = async {
-                    match &mut self.hangup {
-                        Some(hangup) => hangup.recv().await,
-                        None => std::future::pending().await,
-                    }
-                } => false,
+                Some(()) = async { self.hangup.as_mut()?.recv().await } => false,
             };
             if !is_terminate
                 || self.last_received_at.is_none_or(|last| last.elapsed() >= DUPLICATE_SIGTERM_WINDOW)
