@@ -6,7 +6,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use serde::Deserialize;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -85,15 +85,14 @@ impl Requests {
 
     /// Records that a process is about to start.
     pub(super) fn on_start(&self, role: Role) {
-        let mut processes = self.processes.lock();
-        let history = processes.entry(role).or_default();
+        let mut history = self.history(role);
         (history.starts, history.has_declared) = (history.starts + 1, watch::Sender::default());
     }
 
     pub(super) fn on_declaration(&self, role: Role, model: &ModelSpec) {
         self.setup.record(role, SetupCall::Join);
         self.model.send_replace(Some(model.clone()));
-        self.processes.lock().entry(role).or_default().has_declared.send_replace(true);
+        self.history(role).has_declared.send_replace(true);
     }
 
     pub(super) fn model(&self) -> watch::Receiver<Option<ModelSpec>> {
@@ -102,20 +101,19 @@ impl Requests {
 
     /// Resolves when the latest process in this role has declared its model, or has been replaced.
     pub(super) fn declaration_of(&self, role: Role) -> impl Future<Output = ()> + use<> {
-        let mut has_declared = self.processes.lock().entry(role).or_default().has_declared.subscribe();
+        let mut has_declared = self.history(role).has_declared.subscribe();
         async move { drop(has_declared.wait_for(|&has_declared| has_declared).await) }
     }
 
     /// How many processes have had this role before the latest, for whatever reason they ended.
     pub(super) fn restarts_so_far(&self, role: Role) -> u32 {
-        self.processes.lock().get(&role).map_or(0, |history| history.starts.saturating_sub(1))
+        self.history(role).starts.saturating_sub(1)
     }
 
     /// Records that a process has connected, and returns whether it starts over.
     pub(super) fn on_connect(&self, role: Role) -> bool {
         self.setup.on_connect(role);
-        let mut processes = self.processes.lock();
-        let history = processes.entry(role).or_default();
+        let mut history = self.history(role);
         history.connected_at = Some(Instant::now());
         history.starts_over
     }
@@ -137,8 +135,7 @@ impl Requests {
     }
 
     pub(super) fn on_restart(&self, role: Role, start_over: bool) {
-        let mut processes = self.processes.lock();
-        let history = processes.entry(role).or_default();
+        let mut history = self.history(role);
         if history.connected_at.is_some_and(|at| at.elapsed() >= STABLE_AFTER) {
             history.restarts = 0;
         }
@@ -147,12 +144,12 @@ impl Requests {
     }
 
     pub(super) fn on_obstacle(&self, role: Role, obstacle: String) {
-        self.processes.lock().entry(role).or_default().obstacle.get_or_insert(obstacle);
+        self.history(role).obstacle.get_or_insert(obstacle);
     }
 
     /// Why a restart in this role would change the result, if it would.
     pub(super) fn obstacle(&self, role: Role) -> Option<String> {
-        self.processes.lock().get(&role)?.obstacle.clone()
+        self.history(role).obstacle.clone()
     }
 
     /// Whether that is so in any role.
@@ -162,7 +159,7 @@ impl Requests {
 
     /// Whether the latest process in this role has asked to be restarted.
     pub(super) fn wants_restart(&self, role: Role) -> bool {
-        self.processes.lock().get(&role).is_some_and(|history| history.wants_restart)
+        self.history(role).wants_restart
     }
 
     /// Counts a requested restart.
@@ -170,10 +167,13 @@ impl Requests {
     /// # Errors
     /// Returns the number of requests if they suggest an endless loop.
     pub(super) fn count_restart(&self, role: Role) -> Result<(), u32> {
-        let mut processes = self.processes.lock();
-        let history = processes.entry(role).or_default();
+        let mut history = self.history(role);
         (history.wants_restart, history.restarts) = (false, history.restarts.saturating_add(1));
         if history.restarts > self.restarts_max { Err(history.restarts) } else { Ok(()) }
+    }
+
+    fn history(&self, role: Role) -> MappedMutexGuard<'_, History> {
+        MutexGuard::map(self.processes.lock(), |processes| processes.entry(role).or_default())
     }
 
     fn is_new(&self, warning: &str) -> bool {
