@@ -107,15 +107,12 @@ pub(super) fn start(
     let child = &mut process.child;
     let (pid, stdin) = (child.id().expect("it has not been waited for"), child.stdin.take());
     let (echoes, host) = (program.echoes_output, program.own_host.clone());
-    let stdout = child
-        .stdout
-        .take()
-        .map(|stream| tokio::spawn(copy_to_log(stream, out, echoes.then(std::io::stdout))));
-    let stderr = child.stderr.take();
-    let stderr = stderr.map(|stream| match role {
-        Role::Server(_) => tokio::spawn(copy_to_log(stream, errors, Some(RuleOutput::default()))),
-        _ => tokio::spawn(copy_to_log(stream, errors, echoes.then(std::io::stderr))),
-    });
+    let (stdout, stderr) = child.stdout.take().zip(child.stderr.take()).expect("both are piped");
+    let stdout = tokio::spawn(copy_to_log(stdout, out, echoes.then(std::io::stdout)));
+    let stderr = match role {
+        Role::Server(_) => tokio::spawn(copy_to_log(stderr, errors, Some(RuleOutput::default()))),
+        _ => tokio::spawn(copy_to_log(stderr, errors, echoes.then(std::io::stderr))),
+    };
     let (signals, mut queue) = mpsc::unbounded_channel();
     tokio::spawn(async move {
         let status = loop {
@@ -124,12 +121,7 @@ pub(super) fn start(
                 Some(signal) = queue.recv() => process.signal(signal),
             }
         };
-        let drained = async {
-            for reader in [stdout, stderr].into_iter().flatten() {
-                let _ = reader.await;
-            }
-        };
-        let _ = tokio::time::timeout(DRAIN_TIMEOUT, drained).await;
+        let _ = tokio::time::timeout(DRAIN_TIMEOUT, async { tokio::join!(stdout, stderr) }).await;
         let last_lines = if echoes { Vec::new() } else { log.lock().tail.lines() };
         // Waiting fails only if something else has reaped the process, and nothing in this program does.
         if let Ok(status) = status {
