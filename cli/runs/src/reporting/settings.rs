@@ -6,10 +6,10 @@ use std::fmt::Display;
 
 use windlass_common::optimizer::Optimizer;
 use windlass_common::plan::{
-    AggregationRule, CUSTOM_MODEL, Cadence, Checkpoints, Clients, Cluster, Codecs, Data, EVALUATE_AT_ENDS,
-    Fedavg, HashedSchema, Heterogeneity, JOIN_TIMEOUT_S, KEEP_ALL, LEASE_S, LocalWork, LogRetention,
-    Membership, Mode, Model, Partition, Plan, REJOIN_TIMEOUT_S, RatingSchema, STALL_TIMEOUT_S, Sampler,
-    StalenessScaling, StragglerWork, Study, SyncInterval, Training,
+    AggregationRule, CUSTOM_MODEL, Cadence, Checkpoints, ClientWeighting, Clients, Cluster, Codecs, Data,
+    EVALUATE_AT_ENDS, Fedavg, HashedSchema, Heterogeneity, Hosting, JOIN_TIMEOUT_S, KEEP_ALL, LEASE_S,
+    LocalWork, LogRetention, Membership, Mode, Model, Partition, Plan, REJOIN_TIMEOUT_S, RatingSchema,
+    STALL_TIMEOUT_S, Sampler, StalenessScaling, StragglerWork, Study, SyncInterval, Training,
 };
 use windlass_common::records::{InitialModel, Machine, Summary};
 use windlass_common::schedule::{Schedule, ScheduleShape};
@@ -87,14 +87,11 @@ pub fn of_run(plan: &Plan, summary: &Summary, initial: Option<&InitialModel>) ->
     }
     if let Some(rule) = &aggregator.rule {
         list.add("aggregate", &rule.name);
-        rule.source_hash
-            .get(..8)
-            .into_iter()
-            .for_each(|hash| list.of(SettingKind::Derived).add("hash of the rule", hash));
+        list.of(SettingKind::Derived).add_some("hash of the rule", rule.source_hash.get(..8));
         list.of(SettingKind::Training);
     }
-    aggregation.norm_max.into_iter().for_each(|factor| list.add("norm-max", factor));
-    aggregation.weight_max.into_iter().for_each(|examples| list.add("weight-max", examples));
+    list.add_some("norm-max", aggregation.norm_max);
+    list.add_some("weight-max", aggregation.weight_max);
     if let Some(privacy) = plan.aggregator.privacy {
         list.add("dp-clip", privacy.clip);
         list.add_some("dp-epsilon", privacy.epsilon_max);
@@ -121,7 +118,7 @@ pub fn of_run(plan: &Plan, summary: &Summary, initial: Option<&InitialModel>) ->
         list.add("shared memory", "on");
     }
     list.emulation(heterogeneity);
-    topology.node_count().into_iter().for_each(|nodes| list.of(SettingKind::Derived).add("nodes", nodes));
+    list.of(SettingKind::Derived).add_some("nodes", topology.node_count());
     list.of(SettingKind::Training).operations(cluster, checkpoints, *log);
     study.iter().for_each(|study| list.study(plan, study));
     list.settings
@@ -225,12 +222,8 @@ impl List {
             Sampler::RoundRobin => self.add("sampler", "round-robin"),
             Sampler::List { rounds } => self.add("sampler", format!("list {}", digest(rounds))),
         }
-        self.add_unless(
-            "client-weighting",
-            word(weights),
-            word(&windlass_common::plan::ClientWeighting::default()),
-        );
-        self.add_unless("hosting", word(hosting), word(&windlass_common::plan::Hosting::default()));
+        self.add_unless("client-weighting", word(weights), word(&ClientWeighting::default()));
+        self.add_unless("hosting", word(hosting), word(&Hosting::default()));
     }
 
     /// Replaces the settings that are only placeholders in a study with those that its organizer chooses.
