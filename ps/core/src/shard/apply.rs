@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use windlass_common::ids::{Step, WorkerId};
+use windlass_common::ids::Step;
 use windlass_common::kernels::reduce::{Contribution, ScaledContribution};
 use windlass_common::kernels::statistics::statistics_weight;
 use windlass_common::plan::{AggregationRule, ClientWeighting, StaleGradientPolicy};
@@ -69,9 +69,8 @@ impl<B: PushedGradient> Shard<B> {
         self.open_step = self.open_step.next();
         self.tasks.clear();
         self.unannounced_tasks.clear();
-        for (entry, push) in &members {
-            let clock = self.clock_after(push);
-            self.settle_applied(now, push, entry.worker, clock, out);
+        for push in members.values() {
+            self.settle_applied(now, push, self.clock_after(push), out);
         }
         if matches!(self.apply_rule, ApplyRule::Buffer { stale: StaleGradientPolicy::Kept, .. })
             && !self.is_finished()
@@ -97,9 +96,9 @@ impl<B: PushedGradient> Shard<B> {
         held: &BTreeMap<CohortEntry, HeldPush<B>>,
         out: &mut Vec<Effect>,
     ) {
-        for (entry, push) in held {
+        for push in held.values() {
             let step = self.clock_after(push);
-            self.settle(now, push, entry.worker, Outcome::Late { step }, step, out);
+            self.settle(now, push, Outcome::Late { step }, step, out);
         }
     }
 
@@ -170,7 +169,7 @@ impl<B: PushedGradient> Shard<B> {
     pub(super) fn reject_held_push(&mut self, now: Time, entry: CohortEntry, out: &mut Vec<Effect>) {
         if let Some(push) = self.held.remove(&entry) {
             let clock = self.clock_after(&push);
-            self.settle(now, &push, entry.worker, Outcome::Rejected, clock, out);
+            self.settle(now, &push, Outcome::Rejected, clock, out);
             if let ApplyRule::Buffer { .. } = self.apply_rule {
                 self.release_parked(now, out);
             }
@@ -181,13 +180,12 @@ impl<B: PushedGradient> Shard<B> {
         &mut self,
         now: Time,
         held: &HeldPush<B>,
-        worker: WorkerId,
         clock: Step,
         out: &mut Vec<Effect>,
     ) {
         let version = self.store.version();
         let staleness = version.0 - 1 - held.push.base_version.0;
-        self.settle(now, held, worker, Outcome::Applied { version, staleness }, clock, out);
+        self.settle(now, held, Outcome::Applied { version, staleness }, clock, out);
     }
 
     /// Records the outcome of a push, and only then notifies the worker.
@@ -195,12 +193,11 @@ impl<B: PushedGradient> Shard<B> {
         &mut self,
         now: Time,
         held: &HeldPush<B>,
-        worker: WorkerId,
         outcome: Outcome,
         clock: Step,
         out: &mut Vec<Effect>,
     ) {
-        let push = &held.push;
+        let (worker, push) = (held.worker, &held.push);
         self.ledger.settle(worker, push.sequence, outcome, clock);
         self.counters.pushes += 1;
         let record = SettledPushRecord {

@@ -233,7 +233,7 @@ impl<B: PushedGradient> Shard<B> {
                 collector.table.undo_push(push.push.client, worker, push.push.sequence);
             }
             let clock = self.ledger.clock(worker).unwrap_or_default();
-            self.settle(now, push, worker, Outcome::Void, clock, out);
+            self.settle(now, push, Outcome::Void, clock, out);
             if let ApplyRule::Hold { .. } = self.apply_rule {
                 self.ledger.rewind_step(worker, push.push.step);
             }

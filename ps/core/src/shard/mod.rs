@@ -184,6 +184,7 @@ const NO_SESSION: SessionId = SessionId(u64::MAX);
 struct HeldPush<B> {
     /// The stream on which to report the outcome, or `NO_SESSION` for a replicated push.
     session: SessionId,
+    worker: WorkerId,
     /// The membership version in the worker's request.
     membership: MembershipVersion,
     incarnation: Incarnation,
@@ -194,6 +195,10 @@ struct HeldPush<B> {
 }
 
 impl<B: PushedGradient> HeldPush<B> {
+    fn entry(&self) -> CohortEntry {
+        CohortEntry { client: self.push.client, worker: self.worker, sequence: self.push.sequence }
+    }
+
     fn contribution(&self, weights: ClientWeighting) -> Contribution<'_> {
         let count = match weights {
             ClientWeighting::Examples => self.push.examples.into(),
@@ -211,17 +216,13 @@ impl<B: PushedGradient> HeldPush<B> {
     }
 
     fn from_logged(logged: LoggedPush, gradient: Option<B>) -> Self {
-        let LoggedPush { membership, incarnation, push, .. } = logged;
-        Self { session: NO_SESSION, membership, incarnation, push, gradient }
+        let LoggedPush { worker, membership, incarnation, push } = logged;
+        Self { session: NO_SESSION, worker, membership, incarnation, push, gradient }
     }
 
-    fn to_logged(&self, worker: WorkerId) -> LoggedPush {
-        LoggedPush {
-            worker,
-            membership: self.membership,
-            incarnation: self.incarnation,
-            push: self.push.clone(),
-        }
+    fn to_logged(&self) -> LoggedPush {
+        let Self { worker, membership, incarnation, .. } = *self;
+        LoggedPush { worker, membership, incarnation, push: self.push.clone() }
     }
 }
 
@@ -393,12 +394,11 @@ impl<B: PushedGradient> Shard<B> {
         }
         let sequence = push.as_ref().map(|(p, _)| p.sequence);
         let accepted = accepted.and_then(|()| match push {
-            Some((push, gradient)) => self.handle_push(
-                now,
-                HeldPush { session, membership, incarnation, push, gradient: Some(gradient) },
-                worker,
-                out,
-            ),
+            Some((push, gradient)) => {
+                let held =
+                    HeldPush { session, worker, membership, incarnation, push, gradient: Some(gradient) };
+                self.handle_push(now, held, out)
+            }
             None => Ok(()),
         });
         let answered = accepted.and_then(|()| match pull {

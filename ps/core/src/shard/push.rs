@@ -21,10 +21,9 @@ impl<B: PushedGradient> Shard<B> {
         &mut self,
         now: Time,
         held: HeldPush<B>,
-        worker: WorkerId,
         out: &mut Vec<Effect>,
     ) -> Result<(), Reject> {
-        let Push { sequence, step, base_version, client, .. } = held.push;
+        let HeldPush { worker, push: Push { sequence, step, base_version, client, .. }, .. } = held;
         if !self.has_started {
             // No worker has received parameters to compute on yet, and some workers may not have joined.
             return Err(Reject::NotStarted);
@@ -49,8 +48,7 @@ impl<B: PushedGradient> Shard<B> {
             Admission::Held => {
                 // The worker is retrying after losing its stream. The acknowledgment must go to the new
                 // stream.
-                let entry = CohortEntry { client, worker, sequence };
-                if let Some(waiting) = self.held.get_mut(&entry) {
+                if let Some(waiting) = self.held.get_mut(&held.entry()) {
                     waiting.session = held.session;
                 }
                 out.push(reply(Reply::Held { sequence, step, has_new_clients: false }));
@@ -74,9 +72,9 @@ impl<B: PushedGradient> Shard<B> {
         }
         match self.apply_rule {
             ApplyRule::HoldAll | ApplyRule::Hold { .. } | ApplyRule::Round { .. } => {
-                self.hold_push(now, held, worker, out)
+                self.hold_push(now, held, out)
             }
-            ApplyRule::Buffer { stale, .. } => self.buffer_push(now, held, worker, stale, out),
+            ApplyRule::Buffer { stale, .. } => self.buffer_push(now, held, stale, out),
             ApplyRule::Immediate { scaling, compensation } => {
                 self.check_worker_step(worker, step)?;
                 let learning_rate = held.push.learning_rate.unwrap_or_else(|| self.learning_rate());
@@ -88,11 +86,11 @@ impl<B: PushedGradient> Shard<B> {
                     (Some(pulled), _) => {
                         let (gradient, lambda) = (held.elements(), compensation.unwrap_or_default());
                         let push = CompensatedPush { gradient, base_snapshot: pulled, lambda };
-                        self.log_compensated(now, &held, worker, push, out);
+                        self.log_compensated(now, &held, push, out);
                         StepGradient::Compensated(push)
                     }
                     (None, source) => {
-                        self.log_push(now, &held, worker, out);
+                        self.log_push(now, &held, out);
                         match source {
                             Some(source) => StepGradient::Encoded(source),
                             None => {
@@ -102,7 +100,7 @@ impl<B: PushedGradient> Shard<B> {
                         }
                     }
                 };
-                self.accept_push(worker, client, sequence, step.next());
+                self.accept_push(&held, step.next());
                 let statistics = self.shape.has_statistics().then(|| ScaledContribution {
                     values: held.elements(),
                     scale: statistics_weight(latest.0 - base_version.0),
@@ -113,7 +111,7 @@ impl<B: PushedGradient> Shard<B> {
                 self.apply_pushed_rows([&held].into_iter(), |table_rate| {
                     table_rate.map_or(learning_rate, scaled)
                 });
-                self.finish_immediate_update(now, &held, worker, out);
+                self.finish_immediate_update(now, &held, out);
                 Ok(())
             }
             ApplyRule::Mix { scaling } => {
@@ -127,25 +125,25 @@ impl<B: PushedGradient> Shard<B> {
                 }
                 if !self.squared_norm(&held).is_finite() {
                     // Shards mix independently, so the others may apply their finite parts.
-                    self.accept_push(worker, client, sequence, step.next());
-                    self.settle(now, &held, worker, Outcome::Rejected, step.next(), out);
+                    self.accept_push(&held, step.next());
+                    self.settle(now, &held, Outcome::Rejected, step.next(), out);
                     return Ok(());
                 }
                 let mix_weight =
                     rules::scaled_learning_rate(scaling, self.learning_rate(), latest.0 - base_version.0);
                 self.store.mix(base_snapshot, held.elements(), mix_weight);
-                self.accept_push(worker, client, sequence, step.next());
-                self.finish_immediate_update(now, &held, worker, out);
+                self.accept_push(&held, step.next());
+                self.finish_immediate_update(now, &held, out);
                 Ok(())
             }
         }
     }
 
     /// Accepts a worker's next push. The following push will be for step `next`.
-    fn accept_push(&mut self, worker: WorkerId, client: ClientId, sequence: Sequence, next: Step) {
-        self.ledger.accept_push(worker, next);
+    pub(super) fn accept_push(&mut self, held: &HeldPush<B>, next: Step) {
+        self.ledger.accept_push(held.worker, next);
         if let Some(collector) = &mut self.residuals {
-            collector.record_push(client, worker, sequence);
+            collector.record_push(held.push.client, held.worker, held.push.sequence);
         }
     }
 
@@ -164,16 +162,10 @@ impl<B: PushedGradient> Shard<B> {
         Ok(())
     }
 
-    fn finish_immediate_update(
-        &mut self,
-        now: Time,
-        held: &HeldPush<B>,
-        worker: WorkerId,
-        out: &mut Vec<Effect>,
-    ) {
+    fn finish_immediate_update(&mut self, now: Time, held: &HeldPush<B>, out: &mut Vec<Effect>) {
         self.counters.examples.0 += held.push.work;
         self.counters.updated_at = now;
-        self.settle_applied(now, held, worker, held.push.step.next(), out);
+        self.settle_applied(now, held, held.push.step.next(), out);
         self.after_apply(now, out);
     }
 
@@ -189,14 +181,8 @@ impl<B: PushedGradient> Shard<B> {
         !matches!(self.apply_rule, ApplyRule::HoldAll | ApplyRule::Hold { .. })
     }
 
-    fn hold_push(
-        &mut self,
-        now: Time,
-        held: HeldPush<B>,
-        worker: WorkerId,
-        out: &mut Vec<Effect>,
-    ) -> Result<(), Reject> {
-        let Push { sequence, step, client, .. } = held.push;
+    fn hold_push(&mut self, now: Time, held: HeldPush<B>, out: &mut Vec<Effect>) -> Result<(), Reject> {
+        let HeldPush { worker, push: Push { step, client, .. }, .. } = held;
         let open = self.open_step;
         if step > open {
             return Err(Reject::StepNotOpen { open, found: step });
@@ -214,16 +200,15 @@ impl<B: PushedGradient> Shard<B> {
             return Err(Reject::AlreadyPushed { worker, step });
         }
         if !self.closes_steps_locally() || step < open {
-            self.log_push(now, &held, worker, out);
+            self.log_push(now, &held, out);
         }
         // In a round a worker pushes for each of its clients.
-        self.accept_push(worker, client, sequence, if is_round { step } else { step.next() });
+        self.accept_push(&held, if is_round { step } else { step.next() });
         if is_late {
-            self.settle(now, &held, worker, Outcome::Late { step: open }, open, out);
+            self.settle(now, &held, Outcome::Late { step: open }, open, out);
             return Ok(());
         }
-        let entry = CohortEntry { client, worker, sequence };
-        let (incarnation, squared_norm) = (held.incarnation, self.squared_norm(&held));
+        let (entry, incarnation, squared_norm) = (held.entry(), held.incarnation, self.squared_norm(&held));
         self.held.insert(entry, held);
         self.send_or_withhold_receipt(entry, out);
         // With `HoldAll`, the members are known, so this shard closes the step without the coordinator.
@@ -253,21 +238,19 @@ impl<B: PushedGradient> Shard<B> {
         &mut self,
         now: Time,
         held: HeldPush<B>,
-        worker: WorkerId,
         stale: StaleGradientPolicy,
         out: &mut Vec<Effect>,
     ) -> Result<(), Reject> {
-        let Push { sequence, step, client, base_version, .. } = held.push;
+        let HeldPush { worker, push: Push { sequence, step, base_version, .. }, .. } = held;
         self.check_worker_step(worker, step)?;
-        self.accept_push(worker, client, sequence, step.next());
+        self.accept_push(&held, step.next());
         let is_late =
             self.is_finished() || (stale == StaleGradientPolicy::Late && base_version < self.store.version());
         if is_late {
-            self.settle(now, &held, worker, Outcome::Late { step: step.next() }, step.next(), out);
+            self.settle(now, &held, Outcome::Late { step: step.next() }, step.next(), out);
             return Ok(());
         }
-        let entry = CohortEntry { client, worker, sequence };
-        let (incarnation, squared_norm) = (held.incarnation, self.squared_norm(&held));
+        let (entry, incarnation, squared_norm) = (held.entry(), held.incarnation, self.squared_norm(&held));
         out.push(Effect::Reply {
             session: held.session,
             reply: Reply::Held { sequence, step, has_new_clients: false },

@@ -15,13 +15,13 @@ use std::sync::Arc;
 use windlass_common::blob::Blob;
 use windlass_common::codec::Patch;
 use windlass_common::embedding::Tables;
-use windlass_common::ids::{Lineage, RunId, ShardId, Version, WorkerId};
+use windlass_common::ids::{Lineage, RunId, ShardId, Version};
 use windlass_common::kernels::reduce;
 use windlass_common::optimizer::OptimizerState;
 use windlass_common::plan::{ClientWeighting, Plan, PlanError};
 use windlass_common::recycler::Recycler;
 use windlass_common::wire::{
-    CohortEntry, LogEntry, LoggedPush, Outcome, PreviousSnapshot, PublicationId, Push, SettledPushRecord,
+    CohortEntry, LogEntry, LoggedPush, Outcome, PreviousSnapshot, PublicationId, SettledPushRecord,
     ShardCommand, ShardCopy, StateSize,
 };
 
@@ -134,9 +134,9 @@ impl<B: PushedGradient> Shard<B> {
         if self.closes_steps_locally() {
             return;
         }
-        let entries = self.held.iter().map(|(entry, held)| match held.gradient.clone() {
-            Some(gradient) => (LogEntry::Held(held.to_logged(entry.worker)), LogPayload::Gradient(gradient)),
-            None => (LogEntry::Folded(held.to_logged(entry.worker)), LogPayload::None),
+        let entries = self.held.values().map(|held| match held.gradient.clone() {
+            Some(gradient) => (LogEntry::Held(held.to_logged()), LogPayload::Gradient(gradient)),
+            None => (LogEntry::Folded(held.to_logged()), LogPayload::None),
         });
         for (log_entry, payload) in Vec::from_iter(entries) {
             self.append_to_log(log_entry, payload, out);
@@ -172,16 +172,9 @@ impl<B: PushedGradient> Shard<B> {
         }
     }
 
-    pub(super) fn log_push(
-        &mut self,
-        now: Time,
-        held: &HeldPush<B>,
-        worker: WorkerId,
-        out: &mut Vec<Effect>,
-    ) {
+    pub(super) fn log_push(&mut self, now: Time, held: &HeldPush<B>, out: &mut Vec<Effect>) {
         if let (true, Some(gradient)) = (self.log.is_streaming, held.gradient.clone()) {
-            let log_entry =
-                LogEntry::Push { at_us: now.0, logged: held.to_logged(worker), is_compensated: false };
+            let log_entry = LogEntry::Push { at_us: now.0, logged: held.to_logged(), is_compensated: false };
             self.append_to_log(log_entry, LogPayload::Gradient(gradient), out);
         }
     }
@@ -192,7 +185,6 @@ impl<B: PushedGradient> Shard<B> {
         &mut self,
         now: Time,
         held: &HeldPush<B>,
-        worker: WorkerId,
         push: CompensatedPush<'_>,
         out: &mut Vec<Effect>,
     ) {
@@ -203,7 +195,7 @@ impl<B: PushedGradient> Shard<B> {
             take_or_allocate(&mut self.log.spare_gradients, self.shape.parameter_count() as usize);
         let corrected = Arc::get_mut(&mut shared).expect("a spare buffer has no readers");
         self.store.write_compensated(push, corrected);
-        let log_entry = LogEntry::Push { at_us: now.0, logged: held.to_logged(worker), is_compensated: true };
+        let log_entry = LogEntry::Push { at_us: now.0, logged: held.to_logged(), is_compensated: true };
         self.append_to_log(log_entry, LogPayload::Pieces(vec![shared.clone()]), out);
         self.log.recycle(shared);
     }
@@ -223,7 +215,7 @@ impl<B: PushedGradient> Shard<B> {
         let mean = Arc::get_mut(&mut shared).expect("a spare buffer has no readers");
         let parts = members.values().map(|h| h.contribution(ClientWeighting::Examples));
         reduce::weighted_mean(parts, mean).expect("pushes are checked when they arrive");
-        let pushes = members.iter().map(|(entry, held)| held.to_logged(entry.worker)).collect();
+        let pushes = members.values().map(HeldPush::to_logged).collect();
         let payload_bytes = 4 * shared.len() as u64;
         let log_entry = LogEntry::Step { at_us: now.0, pushes, payload_bytes };
         self.append_to_log(log_entry, LogPayload::Pieces(vec![shared.clone()]), out);
@@ -491,9 +483,7 @@ impl<B: PushedGradient> Shard<B> {
             LogEntry::Held(logged) => self.restore_held(logged, Some(floats)),
             LogEntry::Folded(logged) => self.restore_held(logged, None),
             LogEntry::Push { at_us, logged, .. } => {
-                let worker = logged.worker;
-                let held = HeldPush::from_logged(logged, Some(floats));
-                self.handle_push(Time(at_us), held, worker, &mut discarded)
+                self.handle_push(Time(at_us), HeldPush::from_logged(logged, Some(floats)), &mut discarded)
                     .map_err(|reason| ReplicationError::Rejected(reason.to_string()))?;
             }
             LogEntry::Step { at_us, pushes, .. } => {
@@ -503,8 +493,8 @@ impl<B: PushedGradient> Shard<B> {
                 }
                 let mut members = BTreeMap::new();
                 for logged in pushes {
-                    let (worker, push) = (logged.worker, &logged.push);
-                    let entry = CohortEntry { client: push.client, worker, sequence: push.sequence };
+                    let held = HeldPush::from_logged(logged, None);
+                    let (worker, push) = (held.worker, &held.push);
                     let is_next =
                         self.ledger.next_push(worker).is_some_and(|next| next.sequence == push.sequence);
                     if !is_next {
@@ -512,11 +502,8 @@ impl<B: PushedGradient> Shard<B> {
                         return Err(ReplicationError::Rejected(what));
                     }
                     self.tables.check_gradients(&push.rows).map_err(ReplicationError::Rejected)?;
-                    self.ledger.accept_push(worker, push.step.next());
-                    if let Some(collector) = &mut self.residuals {
-                        collector.record_push(push.client, worker, push.sequence);
-                    }
-                    members.insert(entry, HeldPush::from_logged(logged, None));
+                    self.accept_push(&held, push.step.next());
+                    members.insert(held.entry(), held);
                 }
                 self.apply_step(Time(at_us), members, BTreeMap::new(), Some(floats.floats()), &mut discarded);
             }
@@ -543,9 +530,8 @@ impl<B: PushedGradient> Shard<B> {
     }
 
     fn restore_held(&mut self, logged: LoggedPush, gradient: Option<B>) {
-        let Push { client, sequence, .. } = logged.push;
-        let entry = CohortEntry { client, worker: logged.worker, sequence };
-        self.held.insert(entry, HeldPush::from_logged(logged, gradient));
+        let held = HeldPush::from_logged(logged, gradient);
+        self.held.insert(held.entry(), held);
     }
 
     /// Moves the shard into a new lineage, preserving every settled or held push.
