@@ -66,7 +66,7 @@ impl Ledger {
     /// Creates a ledger without members. It retains `outcomes_max` outcomes per worker, which must exceed the
     /// number of pushes that may be held for one worker at the same time.
     pub fn new(outcomes_max: usize) -> Self {
-        Self::from_entries(outcomes_max, MembershipVersion(0), BTreeMap::new())
+        Self::from_clocks(outcomes_max, MembershipVersion(0), Vec::new())
     }
 
     /// Restores a ledger from a checkpoint. Its workers become members again only when they rejoin.
@@ -80,18 +80,7 @@ impl Ledger {
             is_done: false,
             outcomes: row.outcomes.iter().copied().map(Some).collect(),
         };
-        let entries = rows.iter().map(|row| (row.worker, entry(row))).collect();
-        Self::from_entries(outcomes_max, MembershipVersion(0), entries)
-    }
-
-    fn from_entries(
-        outcomes_max: usize,
-        membership: MembershipVersion,
-        entries: BTreeMap<WorkerId, WorkerClock>,
-    ) -> Self {
-        let mut ledger = Self { outcomes_max, membership, entries, training_count: 0 };
-        ledger.recount_training();
-        ledger
+        Self::from_clocks(outcomes_max, MembershipVersion(0), rows.iter().map(entry).collect())
     }
 
     /// The number of outcomes retained per worker. This also limits how many of a worker's pushes can be held
@@ -130,11 +119,10 @@ impl Ledger {
 
     /// Creates a ledger from the worker states that another ledger's `clocks` returned.
     pub fn from_clocks(outcomes_max: usize, membership: MembershipVersion, clocks: Vec<WorkerClock>) -> Self {
-        Self::from_entries(
-            outcomes_max,
-            membership,
-            clocks.into_iter().map(|clock| (clock.worker, clock)).collect(),
-        )
+        let entries = clocks.into_iter().map(|clock| (clock.worker, clock)).collect();
+        let mut ledger = Self { outcomes_max, membership, entries, training_count: 0 };
+        ledger.recount_training();
+        ledger
     }
 
     /// Marks every worker as a non-member until it rejoins.
