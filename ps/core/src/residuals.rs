@@ -48,7 +48,7 @@ struct WorkerTurn {
 }
 
 /// The residuals stored on one shard, with the push history that determines whether they are still valid.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct ResidualTable {
     /// Whether each worker has its own residual for a client. Otherwise a client has one residual, regardless
     /// of which worker sent it.
@@ -73,8 +73,7 @@ fn client_key_range(client: ClientId) -> RangeInclusive<(ClientId, WorkerId)> {
 
 impl ResidualTable {
     pub(crate) fn new(is_per_worker: bool, residuals: Residuals) -> Self {
-        let (pushes_since_cut, awaiting_update, worker_turns, latest_worker) = Default::default();
-        Self { is_per_worker, residuals, pushes_since_cut, awaiting_update, worker_turns, latest_worker }
+        Self { is_per_worker, residuals, ..Self::default() }
     }
 
     /// Drops all residuals.

@@ -18,7 +18,7 @@ pub const ROLLBACK_DELAY_MAX_S: u64 = 5;
 
 /// Tracks the latest restart point of an averaging run: the published parameters and optimizer state from
 /// which a checkpoint is made.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct RestartPointTracker {
     /// The work counts of the latest restart point that the shards were told to assign, and the number of the
     /// flush that follows that command.
@@ -35,9 +35,7 @@ impl RestartPointTracker {
     /// Creates the tracker for a run that starts from `state`. Returns `None` unless it is an averaging run.
     pub(super) fn new(plan: &Plan, state: &RunState) -> Option<Self> {
         let counts = WorkCounts { steps: Step(state.steps), examples: state.examples, records: 0 };
-        let new =
-            Self { restart_point: (counts, 0), is_requested: false, is_ready: false, is_dropped: false };
-        plan.is_averaging().then_some(new)
+        plan.is_averaging().then(|| Self { restart_point: (counts, 0), ..Self::default() })
     }
 
     /// Returns the run state to save in a checkpoint: `state` with the step and example counts of the restart

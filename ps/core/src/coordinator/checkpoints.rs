@@ -106,7 +106,7 @@ pub(super) struct CheckpointScheduler {
 }
 
 /// The state of the checkpoint in progress.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct RunningCheckpoint {
     number: u64,
     started_at: Time,
@@ -437,16 +437,8 @@ impl Coordinator {
         checkpoints.next_number += 1;
         checkpoints.last_started = (now, steps);
         checkpoints.status.begun += 1;
-        checkpoints.running = Some(RunningCheckpoint {
-            number,
-            started_at: now,
-            paused_shards: BTreeMap::new(),
-            cut_sequences: None,
-            captured_shards: BTreeSet::new(),
-            parts: BTreeMap::new(),
-            state: RunState::default(),
-            has_all_parts: false,
-        });
+        checkpoints.running =
+            Some(RunningCheckpoint { number, started_at: now, ..RunningCheckpoint::default() });
         number
     }
 

@@ -58,7 +58,7 @@ pub(crate) struct Rounds {
 }
 
 /// The state of the round in progress.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct OpenRound {
     /// One task for each selected client, sorted by client.
     tasks: Vec<ClientTask>,
@@ -81,18 +81,7 @@ struct OpenRound {
 
 impl OpenRound {
     fn new(tasks: Vec<ClientTask>, absent_clients: BTreeSet<ClientId>, deadline: Option<Time>) -> Self {
-        let (dropped_clients, zeroed_clients, complete_pushes, awaited_clients) = Default::default();
-        let mut open = Self {
-            tasks,
-            dropped_clients,
-            zeroed_clients,
-            absent_clients,
-            complete_pushes,
-            awaited_clients,
-            deadline,
-            first_unfolded: ClientId(0),
-            next_worker: None,
-        };
+        let mut open = Self { tasks, absent_clients, deadline, ..Self::default() };
         open.recompute_awaited();
         open
     }

@@ -11,7 +11,7 @@ use windlass_common::rng::RngPurpose;
 use super::chunking::PieceSpan;
 
 /// The codec state of one worker's gradient reduces.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Compressor {
     codec: Codec,
     /// The run's seed, used for stochastic rounding.
@@ -40,22 +40,7 @@ pub struct Compressor {
 impl Compressor {
     /// Creates the compressor of a worker that has not sent a gradient yet.
     pub fn new(codec: Codec, seed: u64, worker: WorkerId) -> Self {
-        let (lengths, residual, next_lengths, corrected_gradient, next_residual, prepared_codecs, scratch) =
-            Default::default();
-        Self {
-            codec,
-            seed,
-            worker,
-            calls: 0,
-            lengths,
-            residual,
-            next_lengths,
-            corrected_gradient,
-            next_residual,
-            has_residual: false,
-            prepared_codecs,
-            scratch,
-        }
+        Self { codec, seed, worker, ..Self::default() }
     }
 
     /// Serializes all state that later calls depend on. The result is empty if the codec is stateless.
