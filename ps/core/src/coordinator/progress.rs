@@ -6,9 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use windlass_common::ids::{Examples, MembershipVersion, ServerId, ShardId, Step, WorkerId};
-use windlass_common::plan::{Goal, Plan};
-use windlass_common::wire::{CheckpointStatus, Outcome, Phase, ServerMeter, SettledPushRecord, Status};
+use windlass_common::ids::{Examples, ServerId, ShardId, Step, WorkerId};
+use windlass_common::wire::{Outcome, ServerMeter, SettledPushRecord};
 
 /// The reported loss is a moving average over approximately this many pushes.
 const LOSS_WINDOW_PUSHES: f32 = 50.0;
@@ -25,13 +24,13 @@ pub(crate) struct ProgressTracker {
     leading_shard_examples: Examples,
     steps: u64,
     /// The number of pushes settled, whether or not they were applied.
-    pushes: u64,
+    pub(super) pushes: u64,
     /// The moving average of the training loss.
-    loss: Option<f32>,
+    pub(super) loss: Option<f32>,
     /// The number of pushes averaged in `loss`, capped at [`LOSS_WINDOW_PUSHES`].
     loss_sample_count: f32,
     /// When this lineage applied its first push, in microseconds since the Unix epoch.
-    first_applied_us: Option<u64>,
+    pub(super) first_applied_us: Option<u64>,
     /// The step that each worker has reached, according to its last settled push.
     clocks: BTreeMap<WorkerId, Step>,
     /// The moving average of each worker's staleness, over approximately [`STALENESS_WINDOW_PUSHES`] pushes.
@@ -108,56 +107,19 @@ impl ProgressTracker {
         self.staleness.get(&worker).copied()
     }
 
-    /// The status of the run, without its workers and shards.
-    pub(crate) fn status(
-        &self,
-        phase: Phase,
-        membership: MembershipVersion,
-        plan: &Plan,
-        rounds: u64,
-    ) -> Status {
+    /// The traffic and busy time of all servers together.
+    pub(crate) fn total_meter(&self) -> ServerMeter {
         let sum = |part: fn(&ServerMeter) -> u64| self.meters.values().map(part).sum();
-        Status {
-            phase,
-            membership,
-            examples: self.examples,
-            examples_target: if plan.is_open() { Examples(0) } else { plan.examples_target() },
-            rounds,
-            rounds_target: match plan.goal() {
-                _ if plan.is_combiner() => 0,
-                _ if let Some(steps) = plan.study.and_then(|study| study.steps) => steps,
-                Goal::Rounds(total) if !plan.is_open() => total,
-                Goal::Rounds(_) | Goal::Examples(_) => 0,
-            },
-            steps: self.steps,
-            pushes: self.pushes,
-            loss: self.loss.filter(|loss| loss.is_finite()),
-            metrics: Vec::new(),
-            sites: Vec::new(),
-            study: None,
-            rejected_updates: 0,
-            first_applied_us: self.first_applied_us,
-            meter: ServerMeter {
-                process: 0,
-                payload_up: sum(|m| m.payload_up),
-                payload_down: sum(|m| m.payload_down),
-                wire_up: sum(|m| m.wire_up),
-                wire_down: sum(|m| m.wire_down),
-                shards_us: sum(|m| m.shards_us),
-                published: sum(|m| m.published),
-                shared_memory: sum(|m| m.shared_memory),
-                node_sums: sum(|m| m.node_sums),
-            },
-            workers: Vec::new(),
-            shards: Vec::new(),
-            tables: Vec::new(),
-            blocked: Vec::new(),
-            placement: Vec::new(),
-            checkpoints: CheckpointStatus::default(),
-            repeats: false,
-            unwritten: String::new(),
-            waiting: String::new(),
-            advice: Vec::new(),
+        ServerMeter {
+            process: 0,
+            payload_up: sum(|m| m.payload_up),
+            payload_down: sum(|m| m.payload_down),
+            wire_up: sum(|m| m.wire_up),
+            wire_down: sum(|m| m.wire_down),
+            shards_us: sum(|m| m.shards_us),
+            published: sum(|m| m.published),
+            shared_memory: sum(|m| m.shared_memory),
+            node_sums: sum(|m| m.node_sums),
         }
     }
 }

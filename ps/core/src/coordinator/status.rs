@@ -6,7 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use windlass_common::ids::{ShardId, Step, WorkerId};
+use windlass_common::ids::{Examples, ShardId, Step, WorkerId};
+use windlass_common::plan::Goal;
 use windlass_common::wire::{
     BlockedPull, METRICS_MAX, ShardReport, ShardStatus, Status, TableStatus, WaitReason, WorkerStatus,
 };
@@ -122,7 +123,7 @@ impl Coordinator {
 
     /// The status of the run at the time of the last event.
     pub fn status(&self) -> Status {
-        let now = self.now;
+        let (now, plan) = (self.now, &self.plan);
         let clients = self.client_assignment.by_worker();
         let workers = self.workers.iter().map(|(&worker, w)| WorkerStatus {
             worker,
@@ -139,14 +140,29 @@ impl Coordinator {
             packet_loss: w.traffic.map(|traffic| traffic.packet_loss),
             clients: clients.get(worker.index()).map_or(0, |assigned| assigned.len() as u32),
         });
-        let buffers = if self.plan.study.is_some() { self.step_tracker.open_step().0 } else { 0 };
-        let rounds = self.rounds.as_ref().map_or(buffers, Rounds::closed_count);
+        let buffers = if plan.study.is_some() { self.step_tracker.open_step().0 } else { 0 };
         let mut metrics = BTreeMap::<&String, Vec<f64>>::new();
         for (name, value) in self.workers.values().flat_map(|worker| &worker.metrics) {
             metrics.entry(name).or_default().push(*value);
         }
         let mean = |values: Vec<f64>| values.iter().sum::<f64>() / values.len() as f64;
         let mut status = Status {
+            phase: self.phase,
+            membership: self.membership,
+            examples: self.progress.examples(),
+            examples_target: if plan.is_open() { Examples(0) } else { plan.examples_target() },
+            rounds: self.rounds.as_ref().map_or(buffers, Rounds::closed_count),
+            rounds_target: match plan.goal() {
+                _ if plan.is_combiner() => 0,
+                _ if let Some(steps) = plan.study.and_then(|study| study.steps) => steps,
+                Goal::Rounds(total) if !plan.is_open() => total,
+                Goal::Rounds(_) | Goal::Examples(_) => 0,
+            },
+            steps: self.progress.steps(),
+            pushes: self.progress.pushes,
+            loss: self.progress.loss.filter(|loss| loss.is_finite()),
+            first_applied_us: self.progress.first_applied_us,
+            meter: self.progress.total_meter(),
             metrics: metrics.into_iter().map(|(name, values)| (name.clone(), mean(values))).collect(),
             workers: workers.collect(),
             sites: self.site_statuses(),
@@ -160,7 +176,7 @@ impl Coordinator {
             repeats: self.is_failure_permanent,
             unwritten: explain::write_error_message(self),
             waiting: explain::wait_reason(self),
-            ..self.progress.status(self.phase, self.membership, &self.plan, rounds)
+            advice: Vec::new(),
         };
         status.advice = explain::advice(self, &status);
         status
