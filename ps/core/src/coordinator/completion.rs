@@ -161,7 +161,7 @@ impl Coordinator {
     }
 
     /// The lowest-ranked worker that left after training reached its goal.
-    fn first_finished(&self) -> Option<WorkerId> {
+    pub(super) fn first_finished(&self) -> Option<WorkerId> {
         let has_finished = |w: &Worker| w.state == WorkerState::Left && w.report.finished;
         self.workers.iter().find(|(_, w)| has_finished(w)).map(|(&id, _)| id)
     }
@@ -261,8 +261,7 @@ impl Coordinator {
     }
 
     pub(super) fn expire_lost_workers(&mut self, now: Time, timeout_s: u64, out: &mut Vec<Effect>) {
-        let is_lost = |w: &Worker| matches!(w.state, WorkerState::Silent | WorkerState::Dead);
-        let is_overdue = |w: &Worker| is_lost(w) && now >= w.awaited_since().plus_seconds(timeout_s);
+        let is_overdue = |w: &Worker| w.is_lost() && now >= w.awaited_since().plus_seconds(timeout_s);
         let has_active_worker = self.workers.values().any(Worker::is_active);
         if let Some(rounds) =
             self.rounds.as_mut().filter(|_| has_active_worker && self.plan.tolerates_lost_workers())

@@ -104,9 +104,7 @@ impl Coordinator {
         let is_silent = |w: &Worker| {
             w.is_active() && w.last_heartbeat_at.is_some_and(|heard| now >= heard.plus_seconds(lease))
         };
-        let silent: Vec<WorkerId> =
-            self.workers.iter().filter(|(_, w)| is_silent(w)).map(|(&id, _)| id).collect();
-        for id in silent {
+        for id in self.workers_where(is_silent) {
             let reason = format!("no heartbeat for {lease} s");
             if self.is_elastic() {
                 self.reject_worker(id, Reject::LeaseExpired { worker: id, silent_s: lease }, out);
@@ -134,11 +132,10 @@ impl Coordinator {
         }
         let timeout_s = self.plan.cluster.stall_deadline_s;
         let stalled = self.shard_reports.blocking_workers().find(|(id, since)| {
-            let since = |w: &Worker| w.last_step_at.max(w.last_transfer_at).max(*since);
-            if self.workers.get(id).is_some_and(|w| self.is_idle(w)) {
-                return false;
-            }
-            self.workers.get(id).is_some_and(|w| w.is_ready() && now >= since(w).plus_seconds(timeout_s))
+            self.workers.get(id).is_some_and(|w| {
+                let since = w.last_step_at.max(w.last_transfer_at).max(*since);
+                !self.is_idle(w) && w.is_ready() && now >= since.plus_seconds(timeout_s)
+            })
         });
         let Some((id, _)) = stalled else { return };
         let step = self.workers.get(&id).map_or(Step(0), |w| w.step);
@@ -242,10 +239,8 @@ impl Coordinator {
     /// some shards, and after the final parameters were captured. The workers' pushes are settled as if the
     /// workers had rejoined.
     pub(super) fn fence_lost_workers(&mut self, out: &mut Vec<Effect>) {
-        let is_lost = |w: &Worker| matches!(w.state, WorkerState::Silent | WorkerState::Dead);
         // A worker that was removed from the membership has already been fenced.
-        let lost = self.workers.iter().filter(|(_, w)| is_lost(w) && w.is_member);
-        let lost: Vec<WorkerId> = lost.map(|(&id, _)| id).collect();
+        let lost = self.workers_where(|w| w.is_lost() && w.is_member);
         for &id in &lost {
             // A worker that was only silent may start responding again.
             let silent_s = self.plan.cluster.lease_s;

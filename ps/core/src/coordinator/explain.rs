@@ -137,16 +137,12 @@ pub(super) fn missing_processes(coordinator: &Coordinator) -> String {
 /// If rounds can continue without lost workers, a worker is required only when the open round lacks a quorum
 /// and is waiting solely for lost workers.
 fn required_lost_workers(coordinator: &Coordinator) -> Vec<WorkerId> {
-    let is_lost = |w: &Worker| matches!(w.state, WorkerState::Silent | WorkerState::Dead);
+    let is_lost = |id| coordinator.workers.get(&id).is_some_and(Worker::is_lost);
     let rounds = coordinator.rounds.as_ref().filter(|_| coordinator.plan.tolerates_lost_workers());
     match rounds.filter(|_| coordinator.workers.values().any(Worker::is_active)) {
-        None => coordinator.workers.iter().filter(|(_, w)| is_lost(w)).map(|(&id, _)| id).collect(),
+        None => coordinator.workers_where(Worker::is_lost),
         // If the round had a quorum, it would have closed as soon as only lost workers were missing.
-        Some(rounds)
-            if rounds.awaited_workers().all(|id| coordinator.workers.get(&id).is_some_and(is_lost)) =>
-        {
-            rounds.awaited_workers().collect()
-        }
+        Some(rounds) if rounds.awaited_workers().all(is_lost) => rounds.awaited_workers().collect(),
         Some(_) => Vec::new(),
     }
 }
@@ -377,10 +373,9 @@ fn describe_waiters(status: &Status, id: WorkerId) -> String {
 
 /// Warns if an elastic run has no members.
 fn no_workers_advice(coordinator: &Coordinator) -> Option<String> {
-    let is_elastic = coordinator.plan.cluster.membership != Membership::Fixed;
-    let has_finished =
-        coordinator.workers.values().any(|w| w.state == WorkerState::Left && w.report.finished);
-    let has_no_members = is_elastic && !has_finished && coordinator.workers.values().all(|w| !w.is_member);
+    let has_no_members = coordinator.is_elastic()
+        && coordinator.first_finished().is_none()
+        && coordinator.members().is_empty();
     has_no_members.then(|| {
         let last = coordinator.workers.values().map(|w| w.lost_at).max().unwrap_or(coordinator.now);
         let remaining_s = coordinator.plan.cluster.rejoin_deadline_s.saturating_sub(coordinator.now.seconds_since(last));

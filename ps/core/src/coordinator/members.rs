@@ -169,6 +169,11 @@ impl Coordinator {
         self.workers.iter().find(|(_, w)| w.session == Some(session)).map(|(&id, _)| id)
     }
 
+    /// The workers that `is_selected` accepts, in rank order.
+    pub(super) fn workers_where(&self, is_selected: impl Fn(&Worker) -> bool) -> Vec<WorkerId> {
+        self.workers.iter().filter(|(_, w)| is_selected(w)).map(|(&id, _)| id).collect()
+    }
+
     pub(super) fn is_elastic(&self) -> bool {
         self.plan.cluster.membership != Membership::Fixed
     }
@@ -177,7 +182,7 @@ impl Coordinator {
     /// planned workers.
     pub(super) fn members(&self) -> Vec<WorkerId> {
         match self.is_elastic() {
-            true => self.workers.iter().filter(|(_, w)| w.is_member).map(|(&id, _)| id).collect(),
+            true => self.workers_where(|w| w.is_member),
             false => self.plan.cluster.worker_ids().collect(),
         }
     }
@@ -185,8 +190,7 @@ impl Coordinator {
     /// The workers that are active, have been admitted by every shard, and have not finished pushing, in rank
     /// order.
     pub(super) fn ready_workers(&self) -> Vec<WorkerId> {
-        let is_idle = self.stages.is_idle();
-        self.workers.iter().filter(|(_, w)| w.is_training() && !is_idle).map(|(&id, _)| id).collect()
+        self.workers_where(|w| w.is_training() && !self.stages.is_idle())
     }
 
     /// The number of workers required to start training: the planned workers, minus those that training can

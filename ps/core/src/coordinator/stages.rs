@@ -265,8 +265,7 @@ impl Coordinator {
             worker.report.finished &= stage.is_idle();
         }
         self.step_tracker.restart(&self.ready_workers());
-        let done = self.workers.iter().filter(|(_, worker)| worker.is_done).map(|(&id, _)| id);
-        Vec::from_iter(done).into_iter().for_each(|id| self.finish_stage(id, out));
+        self.workers_where(|worker| worker.is_done).into_iter().for_each(|id| self.finish_stage(id, out));
         if let Some(rounds) = &mut self.rounds {
             rounds.pause();
         }

@@ -8,7 +8,6 @@ use windlass_common::ids::{ClientId, ShardId, Step, WorkerId};
 use windlass_common::plan::CUSTOM_MODEL;
 use windlass_common::wire::{CohortEntry, Outcome, SettledPushRecord};
 
-use crate::coordinator::members::Worker;
 use crate::coordinator::rounds::Rounds;
 use crate::coordinator::{Coordinator, Effect};
 
@@ -154,11 +153,10 @@ impl Coordinator {
     /// The workers that are training, have finished, or may be restarting.
     fn recent_workers(&self) -> Vec<WorkerId> {
         let timeout_s = self.plan.cluster.rejoin_deadline_s;
-        let is_recent = |w: &Worker| {
+        self.workers_where(|w| {
             let may_return = w.is_lost() && self.now < w.awaited_since().plus_seconds(timeout_s);
             w.is_member || w.has_finished() || w.report.finished || may_return
-        };
-        self.workers.iter().filter(|(_, worker)| is_recent(worker)).map(|(&id, _)| id).collect()
+        })
     }
 
     /// Whether each of these workers has a streak that `counts`, and that no single client explains.

@@ -67,8 +67,7 @@ impl Coordinator {
 
     /// Adds newly joined sites to the open round.
     pub(crate) fn add_new_sites_to_round(&mut self, out: &mut Vec<Effect>) {
-        let present = self.workers.iter().filter(|(_, worker)| worker.is_member && !worker.has_finished());
-        let present = Vec::from_iter(present.map(|(&id, _)| id));
+        let present = self.workers_where(|worker| worker.is_member && !worker.has_finished());
         let rounds = self.rounds.as_mut().filter(|_| self.plan.study.is_some());
         if let Some((step, tasks)) = rounds.and_then(|rounds| rounds.add_workers(&present)) {
             out.push(Effect::TasksReassigned { step, tasks: tasks.clone() });
@@ -155,14 +154,9 @@ impl Coordinator {
         let timeout = self.plan.cluster.stall_deadline_s;
         if now >= self.completion.start_leave_timer(now).plus_seconds(timeout) {
             // The disconnected sites can fetch the final model from the registry.
-            let remaining = self.workers.iter().filter(|(_, worker)| worker.is_active()).map(|(&id, _)| id);
-            for id in Vec::from_iter(remaining) {
-                self.disconnect_site(
-                    now,
-                    id,
-                    &format!("it held up the end of training for {timeout} s"),
-                    out,
-                );
+            let reason = format!("it held up the end of training for {timeout} s");
+            for id in self.workers_where(Worker::is_active) {
+                self.disconnect_site(now, id, &reason, out);
             }
         }
         if !self.workers.values().any(Worker::is_active) {
