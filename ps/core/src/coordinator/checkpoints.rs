@@ -569,15 +569,12 @@ impl Coordinator {
         checkpoints.final_failures += u32::from(is_shutting_down);
         checkpoints.retry_at = now.plus_seconds(if is_shutting_down { 1 } else { CHECKPOINT_RETRY_S });
         // A checkpoint that was due stays due.
-        let backdated = match checkpoints.interval {
-            Cadence::Seconds(seconds) => Time(now.0.saturating_sub(seconds.saturating_mul(1_000_000))),
-            _ => checkpoints.last_started.0,
-        };
-        checkpoints.last_started = match checkpoints.interval {
-            Cadence::Seconds(_) => (backdated, checkpoints.last_started.1),
-            Cadence::Steps(every) => (backdated, checkpoints.last_started.1.saturating_sub(every)),
-            Cadence::Never => checkpoints.last_started,
-        };
+        let (at, step) = &mut checkpoints.last_started;
+        match checkpoints.interval {
+            Cadence::Seconds(seconds) => *at = Time(now.0.saturating_sub(seconds.saturating_mul(1_000_000))),
+            Cadence::Steps(every) => *step = step.saturating_sub(every),
+            Cadence::Never => {}
+        }
         checkpoints.status.failed += 1;
         checkpoints.status.failure.clone_from(&reason);
         out.push(Effect::Checkpointed { number, failure: Some(reason) });
