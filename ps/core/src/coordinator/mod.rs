@@ -625,6 +625,12 @@ impl Coordinator {
         })
     }
 
+    /// Welcomes a server or an observer, which has no pushes to resume and no clients.
+    fn welcome_non_worker(&self, session: SessionId, out: &mut Vec<Effect>) {
+        let body = self.welcome_message(None, ResumePoint::default(), Vec::new());
+        out.push(Effect::Send { session, body });
+    }
+
     fn tick(&mut self, now: Time, out: &mut Vec<Effect>) {
         self.extend_join_timeouts(now, out);
         match self.phase {

@@ -1,6 +1,6 @@
 //! Admits observers, the processes that watch a run without training, and sends them status updates.
 
-use windlass_common::wire::{Body, Reject, ResumePoint};
+use windlass_common::wire::{Body, Reject};
 
 use super::{Coordinator, Effect, OBSERVERS_MAX};
 use crate::SessionId;
@@ -54,10 +54,7 @@ impl Coordinator {
     }
 
     fn welcome_observer(&self, session: SessionId, out: &mut Vec<Effect>) {
-        out.push(Effect::Send {
-            session,
-            body: self.welcome_message(None, ResumePoint::default(), Vec::new()),
-        });
+        self.welcome_non_worker(session, out);
         // The run may be over before the next status is sent.
         out.push(Effect::Send { session, body: Body::Status(Box::new(self.status())) });
     }

@@ -20,7 +20,7 @@ use windlass_common::ids::{Incarnation, Lineage, ServerId, ShardId, Step};
 use windlass_common::plan::Mode;
 use windlass_common::records::LineagePlacement;
 use windlass_common::wire::{
-    Body, CohortEntry, InitialState, Phase, Reject, ReplicaStatus, Replicas, ResumePoint, ShardCommand,
+    Body, CohortEntry, InitialState, Phase, Reject, ReplicaStatus, Replicas, ShardCommand,
 };
 
 use super::checkpoints::RunState;
@@ -151,10 +151,7 @@ impl Coordinator {
         }
         if self.is_placed() && self.placement.drained.contains(&server) {
             self.servers.insert(server, Server { session, address, copies });
-            out.push(Effect::Send {
-                session,
-                body: self.welcome_message(None, ResumePoint::default(), Vec::new()),
-            });
+            self.welcome_non_worker(session, out);
             return;
         }
         if self.is_placed() {
@@ -164,10 +161,7 @@ impl Coordinator {
         }
         self.servers.insert(server, Server { session, address, copies });
         if self.plan.cluster.replicas == 0 {
-            out.push(Effect::Send {
-                session,
-                body: self.welcome_message(None, ResumePoint::default(), Vec::new()),
-            });
+            self.welcome_non_worker(session, out);
         }
         self.place_if_possible(self.now, out);
     }
@@ -305,11 +299,7 @@ impl Coordinator {
             self.restore_from(now, &copies, open);
         }
         if self.plan.cluster.replicas > 0 {
-            let sessions = self.servers.values().map(|server| server.session);
-            out.extend(sessions.map(|session| {
-                let body = self.welcome_message(None, ResumePoint::default(), Vec::new());
-                Effect::Send { session, body }
-            }));
+            self.servers.values().for_each(|server| self.welcome_non_worker(server.session, out));
         }
         // If a step was closed on only some shards, close it on the others too.
         if self.rounds.is_some()
