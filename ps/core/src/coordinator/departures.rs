@@ -5,7 +5,7 @@
 //! the shards reject any of its pushes that are still in flight.
 
 use windlass_common::ids::{Step, WorkerId};
-use windlass_common::wire::{Body, Phase, Reject, WorkerReport, WorkerState};
+use windlass_common::wire::{Phase, Reject, WorkerReport, WorkerState};
 
 use super::members::Worker;
 use super::rounds::Rounds;
@@ -153,7 +153,7 @@ impl Coordinator {
 
     pub(super) fn reject_worker(&mut self, id: WorkerId, reason: Reject, out: &mut Vec<Effect>) {
         if let Some(session) = self.workers.get_mut(&id).and_then(|w| w.session.take()) {
-            out.push(Effect::Send { session, body: Body::ControlRejected(reason) });
+            out.push(Effect::rejection(session, reason));
         }
     }
 

@@ -5,8 +5,8 @@ use windlass_common::ids::{ClientId, Lineage, MembershipVersion, ServerId, Shard
 use windlass_common::plan::Plan;
 use windlass_common::records::LineagePlacement;
 use windlass_common::wire::{
-    Body, ClientTask, CohortEntry, ControlRequest, Member, RankNotice, Report, ServerMeter, ShardCommand,
-    Site, StopReason, Traffic, Validation, WorkerReport,
+    Body, ClientTask, CohortEntry, ControlRequest, Member, RankNotice, Reject, Report, ServerMeter,
+    ShardCommand, Site, StopReason, Traffic, Validation, WorkerReport,
 };
 
 use super::checkpoints::CheckpointParts;
@@ -404,4 +404,11 @@ pub enum Effect {
     SaveResult,
     /// The run has ended, and every connected process has been notified.
     End(StopReason),
+}
+
+impl Effect {
+    /// Rejects the request of the process on this control stream.
+    pub(super) fn rejection(session: SessionId, reason: Reject) -> Self {
+        Self::Send { session, body: Body::ControlRejected(reason) }
+    }
 }

@@ -240,12 +240,10 @@ impl Coordinator {
         out: &mut Vec<Effect>,
     ) {
         if self.is_past_training() {
-            out.push(Effect::Send { session, body: Body::ControlRejected(Reject::Ended) });
-            return;
+            return out.push(Effect::rejection(session, Reject::Ended));
         }
         if self.federated.is_revoked(id) {
-            out.push(Effect::Send { session, body: Body::ControlRejected(Reject::Revoked) });
-            return;
+            return out.push(Effect::rejection(session, Reject::Revoked));
         }
         if self.is_irreplaceable(id) || self.is_rolling_back() {
             // The rollback closes this connection, and the worker then joins the next lineage.
@@ -254,18 +252,14 @@ impl Coordinator {
         }
         self.readmit_finished_site(id, out);
         let Some(worker) = self.workers.get_mut(&id) else {
-            out.push(Effect::Send {
-                session,
-                body: Body::ControlRejected(Reject::UnknownWorker { worker: id }),
-            });
-            return;
+            return out.push(Effect::rejection(session, Reject::UnknownWorker { worker: id }));
         };
         self.startup.on_worker_joined(id);
         let incarnation = worker.incarnation.next();
         if let Some(earlier) = worker.session.take() {
             let found = worker.incarnation;
             let reason = Reject::StaleIncarnation { worker: id, found, current: incarnation };
-            out.push(Effect::Send { session: earlier, body: Body::ControlRejected(reason) });
+            out.push(Effect::rejection(earlier, reason));
         }
         *worker = Worker {
             state: WorkerState::Active,

@@ -38,13 +38,11 @@ impl Coordinator {
         out: &mut Vec<Effect>,
     ) {
         if self.has_ended() {
-            out.push(Effect::Send { session, body: Body::ControlRejected(Reject::Ended) });
-            return;
+            return out.push(Effect::rejection(session, Reject::Ended));
         }
         if self.observers.sessions.len() >= OBSERVERS_MAX {
             let reason = Reject::TooManyObservers { limit: OBSERVERS_MAX as u32 };
-            out.push(Effect::Send { session, body: Body::ControlRejected(reason) });
-            return;
+            return out.push(Effect::rejection(session, reason));
         }
         self.observers.sessions.push(session);
         match welcome_now {

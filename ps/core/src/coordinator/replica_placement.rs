@@ -133,21 +133,18 @@ impl Coordinator {
         out: &mut Vec<Effect>,
     ) {
         if self.has_ended() {
-            out.push(Effect::Send { session, body: Body::ControlRejected(Reject::Ended) });
-            return;
+            return out.push(Effect::rejection(session, Reject::Ended));
         }
         let servers = self.plan.cluster.servers;
         if server.0 >= servers {
             let reason = Reject::UnknownServer { server: server.0, servers };
-            out.push(Effect::Send { session, body: Body::ControlRejected(reason) });
-            return;
+            return out.push(Effect::rejection(session, reason));
         }
         if let Some(first) = self.servers.get(&server) {
             // If the first process has died, and this one has its port, any message resets the old connection.
             out.push(Effect::Send { session: first.session, body: Body::Alive });
             let reason = Reject::DuplicateServer { server, address: first.address.clone() };
-            out.push(Effect::Send { session, body: Body::ControlRejected(reason) });
-            return;
+            return out.push(Effect::rejection(session, reason));
         }
         if self.is_placed() && self.placement.drained.contains(&server) {
             self.servers.insert(server, Server { session, address, copies });
@@ -283,8 +280,7 @@ impl Coordinator {
                 }
             }
             (Err(reason), Some((session, server))) => {
-                let reason = Reject::CannotDrain { server, reason };
-                out.push(Effect::Send { session, body: Body::ControlRejected(reason) });
+                out.push(Effect::rejection(session, Reject::CannotDrain { server, reason }));
             }
         }
     }
@@ -407,9 +403,7 @@ impl Coordinator {
             String::new()
         };
         if !reason.is_empty() {
-            let reason = Reject::CannotDrain { server, reason };
-            out.push(Effect::Send { session, body: Body::ControlRejected(reason) });
-            return;
+            return out.push(Effect::rejection(session, Reject::CannotDrain { server, reason }));
         }
         let (lineage, placement, mut drained) =
             (self.lineage, self.placement.shards.clone(), self.placement.drained.clone());
