@@ -22,7 +22,7 @@ use windlass_common::wire::{
 use super::completion::save_error_message;
 use super::{Coordinator, Effect, RestorePoint};
 use crate::rules::{self, ApplyRule};
-use crate::{SessionId, Time};
+use crate::{SessionId, Time, comma_list};
 
 /// A checkpoint is postponed if some shard has not captured its part within this many seconds, unless a push
 /// that the checkpoint needs is still being transferred.
@@ -236,15 +236,12 @@ impl RunningCheckpoint {
     fn describe_missing(&self, shards: u32) -> String {
         let behind = (0..shards).map(ShardId).filter(|s| !self.captured_shards.contains(s));
         if self.cut_sequences.is_none() {
-            let silent = behind.filter(|s| !self.paused_shards.contains_key(s)).map(|s| s.to_string());
-            return format!("{} did not report its progress", silent.collect::<Vec<_>>().join(", "));
+            let silent = behind.filter(|s| !self.paused_shards.contains_key(s));
+            return format!("{} did not report its progress", comma_list(silent));
         }
-        let describe_shard = |shard: ShardId| {
-            let workers: Vec<String> = self.awaited_by(shard).map(|worker| worker.to_string()).collect();
-            match workers.is_empty() {
-                true => format!("{shard} did not respond"),
-                false => format!("{shard} is missing a push from {}", workers.join(", ")),
-            }
+        let describe_shard = |shard: ShardId| match comma_list(self.awaited_by(shard)) {
+            workers if workers.is_empty() => format!("{shard} did not respond"),
+            workers => format!("{shard} is missing a push from {workers}"),
         };
         behind.map(describe_shard).collect::<Vec<_>>().join("; ")
     }

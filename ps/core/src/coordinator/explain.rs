@@ -7,7 +7,7 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use windlass_common::ids::{ServerId, WorkerId};
 use windlass_common::plan::Membership;
@@ -16,6 +16,7 @@ use windlass_common::wire::{CheckpointStatus, Phase, ShardStatus, Status, Worker
 use super::members::Worker;
 use super::rounds::Rounds;
 use super::{Coordinator, TimedError};
+use crate::comma_list;
 
 /// Warn if training has not started after this many seconds.
 const STARTUP_WARNING_S: u64 = 5;
@@ -42,8 +43,7 @@ pub(super) fn wait_reason(coordinator: &Coordinator) -> String {
             coordinator.describe_wait(coordinator.awaited_sites(coordinator.now).max(coordinator.quorum()))
         }
         (Phase::Gathering, _) if coordinator.startup.is_loading() => {
-            let names: Vec<String> = coordinator.loading_workers().map(|id| id.to_string()).collect();
-            format!("loading the data on {}", names.join(", "))
+            format!("loading the data on {}", comma_list(coordinator.loading_workers()))
         }
         (Phase::Gathering, _) => match missing_processes(coordinator) {
             _ if let Some(why) = coordinator.placement.write_error() => why.to_owned(),
@@ -52,14 +52,11 @@ pub(super) fn wait_reason(coordinator: &Coordinator) -> String {
             }
             missing => format!("waiting for {missing} to join"),
         },
-        (Phase::Finishing, _) => {
-            let names: Vec<String> = coordinator.missing_results().map(|shard| shard.to_string()).collect();
-            match names.is_empty() {
-                true if coordinator.completion.store_error().is_some() => write_error_message(coordinator),
-                true => "writing the final model".into(),
-                false => format!("waiting for the final parameters of {}", names.join(", ")),
-            }
-        }
+        (Phase::Finishing, _) => match comma_list(coordinator.missing_results()) {
+            names if !names.is_empty() => format!("waiting for the final parameters of {names}"),
+            _ if coordinator.completion.store_error().is_some() => write_error_message(coordinator),
+            _ => "writing the final model".into(),
+        },
         (Phase::Done | Phase::Failed, _) => String::new(),
         (Phase::Training, _) if coordinator.is_aggregating() => {
             format!("aggregating round {}", coordinator.step_tracker.open_step().next())
@@ -82,10 +79,9 @@ pub(super) fn wait_reason(coordinator: &Coordinator) -> String {
                     Some(worker) => format!("{id} ({})", worker.lost_reason),
                     None => id.to_string(),
                 };
-                let names: Vec<String> = needed.iter().map(name).collect();
-                match names.is_empty() {
+                match needed.is_empty() {
                     true => String::new(),
-                    false => format!("waiting for {} to rejoin", names.join(", ")),
+                    false => format!("waiting for {} to rejoin", comma_list(needed.iter().map(name))),
                 }
             }
         },
@@ -213,21 +209,18 @@ fn log_advice(status: &Status) -> Option<String> {
 /// Warns about shards that should have a standby but do not.
 fn missing_standby_advice(coordinator: &Coordinator, status: &Status) -> Option<String> {
     let unreplicated = status.placement.iter().filter(|replica| replica.standby.is_none());
-    let unreplicated: Vec<String> = unreplicated.map(|replica| replica.shard.to_string()).collect();
-    let away: Vec<String> = (0..coordinator.plan.cluster.servers)
-        .map(ServerId)
-        .filter(|server| !coordinator.servers.contains_key(server))
-        .map(|server| server.to_string())
-        .collect();
+    let unreplicated = comma_list(unreplicated.map(|replica| replica.shard));
+    let servers = (0..coordinator.plan.cluster.servers).map(ServerId);
+    let away = comma_list(servers.filter(|server| !coordinator.servers.contains_key(server)));
     let remedy = match away.is_empty() {
         true => "All other servers have been drained.".to_owned(),
-        false => format!("Restart {}.", away.join(", ")),
+        false => format!("Restart {away}."),
     };
     (!unreplicated.is_empty()).then(|| {
         format!(
             "{} has no standby, so a failure of its server would lose all progress since the latest \
              checkpoint. {remedy}",
-            capitalize(&unreplicated.join(", "))
+            capitalize(&unreplicated)
         )
     })
 }
@@ -360,9 +353,7 @@ fn straggler_advice(coordinator: &Coordinator, status: &Status, worker: &WorkerS
 /// there are none.
 fn describe_waiters(status: &Status, id: WorkerId) -> String {
     let blocked = status.blocked.iter().filter(|b| b.wait.workers().contains(&id));
-    let mut waiters: Vec<WorkerId> = blocked.map(|b| b.worker).collect();
-    waiters.sort_unstable();
-    waiters.dedup();
+    let waiters: BTreeSet<WorkerId> = blocked.map(|b| b.worker).collect();
     let names: Vec<String> = waiters.iter().map(ToString::to_string).collect();
     match names.len() {
         0 => String::new(),

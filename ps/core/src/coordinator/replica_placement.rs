@@ -30,7 +30,7 @@ use super::stages::StageTracker;
 use super::step_tracker::StepTracker;
 use super::{Coordinator, Effect, RestorePoint, Server, TimedError};
 use crate::shard::ShardState;
-use crate::{SessionId, Time};
+use crate::{SessionId, Time, comma_list};
 
 /// During a failover, the run waits this many seconds for servers whose replicas it can do without.
 pub const FAILOVER_JOIN_TIMEOUT_S: u64 = 1;
@@ -220,10 +220,9 @@ impl Coordinator {
             }
         }
         let shards = self.plan.cluster.shards();
-        let lacking: Vec<String> =
-            (0..shards).map(ShardId).filter(|s| !chosen.contains_key(s)).map(|s| s.to_string()).collect();
+        let lacking = comma_list((0..shards).map(ShardId).filter(|s| !chosen.contains_key(s)));
         if !lacking.is_empty() {
-            let reason = format!("no server has a complete copy of {}", lacking.join(", "));
+            let reason = format!("no server has a complete copy of {lacking}");
             return if has_all_servers { Err(reason) } else { Ok(None) };
         }
         let open = chosen.values().map(|(_, copy)| copy.state.open).max().unwrap_or_default();

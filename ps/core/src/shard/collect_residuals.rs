@@ -24,7 +24,7 @@ use windlass_common::wire::{Reject, Report, ResumePoint};
 use super::{Effect, Reply, ResidualsMessage, ResidualsPart, Shard, ShardImage};
 use crate::residuals::{Residual, ResidualTable, Residuals};
 use crate::store::PushedGradient;
-use crate::{SessionId, Time};
+use crate::{SessionId, Time, comma_list};
 
 /// The number of seconds that a shard's checkpoint part waits for the next piece of a residual.
 ///
@@ -295,8 +295,7 @@ impl<B: PushedGradient> Shard<B> {
             Some(worker) => format!("{worker} left before sending its residuals"),
             None if now.seconds_since(*last_progress_at) < RESIDUAL_TIMEOUT_S => return,
             None => {
-                let late: Vec<String> = outstanding.keys().map(ToString::to_string).collect();
-                let late = late.join(", ");
+                let late = comma_list(outstanding.keys());
                 format!("{late} did not send residuals within {RESIDUAL_TIMEOUT_S} s")
             }
         };
