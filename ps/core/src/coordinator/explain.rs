@@ -173,23 +173,17 @@ fn startup_advice(coordinator: &Coordinator, status: &Status) -> Option<String> 
         return None;
     }
     let remaining_s = coordinator.plan.cluster.join_deadline_s.saturating_sub(waited);
-    Some(match missing_processes(coordinator).is_empty() {
-        false if coordinator.has_quorum_of(|_, worker| worker.is_ready()) => format!(
-            "Training has not started after {waited} s: {}. A quorum is present, so it will start without the \
-             missing sites in {remaining_s} s.",
-            status.waiting
-        ),
-        true => format!(
-            "Training has not started after {waited} s: {}. Check whether a server is stopped or \
-             overloaded. The run will fail in {remaining_s} s.",
-            status.waiting
-        ),
-        false => format!(
-            "Training has not started after {waited} s: {}. Start the missing processes or check their \
-             logs. The run will fail in {remaining_s} s.",
-            status.waiting
-        ),
-    })
+    let outlook = match missing_processes(coordinator).is_empty() {
+        false if coordinator.has_quorum_of(|_, worker| worker.is_ready()) => {
+            "A quorum is present, so it will start without the missing sites"
+        }
+        true => "Check whether a server is stopped or overloaded. The run will fail",
+        false => "Start the missing processes or check their logs. The run will fail",
+    };
+    Some(format!(
+        "Training has not started after {waited} s: {}. {outlook} in {remaining_s} s.",
+        status.waiting
+    ))
 }
 
 fn checkpoint_advice(status: &Status) -> Option<String> {
