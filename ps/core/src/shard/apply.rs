@@ -230,6 +230,15 @@ impl<B: PushedGradient> Shard<B> {
         self.release_parked(now, out);
     }
 
+    /// Continues the evaluation snapshots from a restored position. No observer is waiting yet.
+    pub(super) fn resume_snapshots(&mut self) {
+        self.snapshots.resume_at(self.position());
+        self.retain_snapshot_if_due(&mut Vec::new());
+        if self.is_finished() {
+            self.snapshots.end(&mut Vec::new());
+        }
+    }
+
     pub(super) fn retain_snapshot_if_due(&mut self, out: &mut Vec<Effect>) {
         let position = self.position();
         if self.snapshots.is_due(position) {

@@ -121,11 +121,7 @@ impl<B: PushedGradient> Shard<B> {
             updated_at: Time(state.made_us),
         };
         shard.partial_pushes = state.partial;
-        shard.snapshots.resume_at(shard.position());
-        shard.retain_snapshot_if_due(&mut Vec::new());
-        if shard.is_finished() {
-            shard.snapshots.end(&mut Vec::new());
-        }
+        shard.resume_snapshots();
         shard.stage = state.stage;
         shard.publications = Publications::restored(state.publication, state.assignments, script);
         shard.averaging = AveragingState::new(plan, || shard.image());

@@ -463,11 +463,7 @@ impl<B: PushedGradient> Shard<B> {
             (full_state.started, full_state.concluded, full_state.tasks);
         shard.log.last_cohort = full_state.last_cohort;
         shard.log.unconfirmed_records = full_state.records.into();
-        shard.snapshots.resume_at(shard.position());
-        shard.retain_snapshot_if_due(&mut Vec::new());
-        if shard.is_finished() {
-            shard.snapshots.end(&mut Vec::new());
-        }
+        shard.resume_snapshots();
         Ok(shard)
     }
 
