@@ -9,7 +9,7 @@
 //! al., 2019) and fedbuff (Nguyen et al., 2022).
 
 use windlass_common::codec::Patch;
-use windlass_common::ids::{Step, WorkerId};
+use windlass_common::ids::Step;
 use windlass_common::plan::{
     ClientWeighting, Fedavg, Membership, Mode, Plan, StaleGradientPolicy, StalenessScaling,
 };
@@ -236,16 +236,6 @@ pub fn scaled_learning_rate(scaling: StalenessScaling, learning_rate: f32, stale
         StalenessScaling::Polynomial { .. } | StalenessScaling::Hinge { .. } => {
             learning_rate * scaling.factor(staleness)
         }
-    }
-}
-
-/// Returns the wait reason for a pull that needs pushes from the `expected` workers. If there are none, the
-/// pull is waiting for the command to close the step.
-pub fn wait_for_pushes(expected: impl Iterator<Item = WorkerId>, step: Step) -> WaitReason {
-    let missing: Vec<WorkerId> = expected.collect();
-    match missing.is_empty() {
-        true => WaitReason::Close { step },
-        false => WaitReason::Pushes { step, missing },
     }
 }
 

@@ -7,7 +7,7 @@ use windlass_common::ids::{ClientId, Step, WorkerId};
 use windlass_common::wire::{ClientTask, Pull, Reject, WaitReason};
 
 use super::{Effect, ParkedPull, Reply, Shard};
-use crate::rules::{self, ApplyRule};
+use crate::rules::ApplyRule;
 use crate::store::{PushedGradient, Snapshot};
 use crate::{SessionId, Time};
 
@@ -27,7 +27,7 @@ impl<B: PushedGradient> Shard<B> {
         out: &mut Vec<Effect>,
     ) -> Result<(), Reject> {
         for &slice in pull.slices.iter().filter(|&&slice| slice != Pull::NO_SLICE) {
-            self.shape.check_slice(slice, None)?;
+            self.shape.slice_index(slice)?;
         }
         // In an averaging run several publications may have the same version.
         let pull = Pull { cached_version: pull.cached_version.filter(|_| self.averaging.is_none()), ..pull };
@@ -106,22 +106,22 @@ impl<B: PushedGradient> Shard<B> {
         self.wait_reason(worker, step, || WaitReason::Close { step: self.open_step }).is_some()
     }
 
-    /// The wait reason for pulls that are blocked by missing pushes for the open step.
+    /// The wait reason for pulls that are blocked by missing pushes for the open step. If none is missing, they
+    /// are waiting for the command to close the step.
     pub(super) fn missing_pushes(&self) -> WaitReason {
-        match self.apply_rule {
+        let step = self.open_step;
+        let missing: Vec<WorkerId> = match self.apply_rule {
             ApplyRule::Round { .. } => {
                 let is_missing = |t: &&ClientTask| !self.has_pushed_for(t.client, t.worker);
                 let mut workers: Vec<WorkerId> =
                     self.tasks.iter().filter(is_missing).map(|t| t.worker).collect();
                 workers.sort_unstable();
                 workers.dedup();
-                rules::wait_for_pushes(workers.into_iter(), self.open_step)
+                workers
             }
-            _ => rules::wait_for_pushes(
-                self.ledger.training_members().filter(|&w| !self.has_pushed(w)),
-                self.open_step,
-            ),
-        }
+            _ => self.ledger.training_members().filter(|&w| !self.has_pushed(w)).collect(),
+        };
+        if missing.is_empty() { WaitReason::Close { step } } else { WaitReason::Pushes { step, missing } }
     }
 
     pub(super) fn wait_reason(

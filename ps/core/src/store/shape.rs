@@ -88,7 +88,11 @@ impl ShardShape {
         let mut ranges = Vec::with_capacity(unclaimed.len());
         // Examine no more entries than the shard has slices, however long the list is.
         for part in parts.iter().take(unclaimed.len()) {
-            let index = self.slice_index(part.slice, Some(part.elements))?;
+            let index = self.slice_index(part.slice)?;
+            let (expected, found) = (self.parts[index].elements, part.elements);
+            if found != expected {
+                return Err(Reject::WrongLength { slice: part.slice, expected, found });
+            }
             check_codec(self.parts[index].codec(self.codecs.push), part.codec(self.codecs.push))?;
             ranges.extend(unclaimed[index].take());
         }
@@ -108,22 +112,13 @@ impl ShardShape {
         check_codec(self.codecs.of_pull(pull.step), pull.codec)
     }
 
-    /// Checks that this shard has the slice, and that its length is `values` if that is given.
+    /// The position of a slice among those of this shard.
     ///
     /// # Errors
-    /// If the slice is unknown or has another length.
-    pub fn check_slice(&self, slice: u32, values: Option<u64>) -> Result<(), Reject> {
-        self.slice_index(slice, values).map(|_| ())
-    }
-
-    fn slice_index(&self, slice: u32, values: Option<u64>) -> Result<usize, Reject> {
+    /// If the slice is unknown.
+    pub(crate) fn slice_index(&self, slice: u32) -> Result<usize, Reject> {
         let found = self.parts.binary_search_by_key(&slice, |part| part.slice);
-        let index = found.map_err(|_| Reject::UnknownSlice { shard: self.shard, slice })?;
-        let expected = self.parts[index].elements;
-        match values {
-            Some(found) if found != expected => Err(Reject::WrongLength { slice, expected, found }),
-            _ => Ok(index),
-        }
+        found.map_err(|_| Reject::UnknownSlice { shard: self.shard, slice })
     }
 }
 
