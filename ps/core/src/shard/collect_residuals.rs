@@ -104,10 +104,7 @@ impl ResidualCollector {
     /// Records that a push has been accepted.
     pub(super) fn record_push(&mut self, client: ClientId, worker: WorkerId, sequence: Sequence) {
         self.table.record_push(client, worker, sequence);
-        let state = self.incarnations.entry(worker).or_default();
-        if !state.known_clients.contains(&client) {
-            state.known_clients.insert(client);
-        }
+        self.incarnations.entry(worker).or_default().known_clients.insert(client);
     }
 
     /// Records that a worker has a new incarnation, which resumes at push `first_sequence`.
@@ -182,7 +179,6 @@ impl<B: PushedGradient> Shard<B> {
         if self.check_sender(run, lineage, worker, incarnation).is_err() {
             return;
         }
-        let (parameter_count, is_federated) = (self.shape.parameter_count(), self.is_federated);
         let Some(collector) = &mut self.residuals else { return };
         let Some(collection) = collector.collection.as_mut().filter(|k| k.checkpoint == checkpoint) else {
             return;
@@ -193,8 +189,8 @@ impl<B: PushedGradient> Shard<B> {
         match part {
             ResidualsPart::Residual { client, residual } => {
                 let is_valid_client =
-                    if is_federated { client.0 < collector.client_count } else { client.0 == worker.0 };
-                let (expected, found) = (4 * parameter_count, 4 * residual.len() as u64);
+                    if self.is_federated { client.0 < collector.client_count } else { client.0 == worker.0 };
+                let (expected, found) = (4 * self.shape.parameter_count(), 4 * residual.len() as u64);
                 let reason = match is_valid_client {
                     false => Reject::WrongClient { client, worker },
                     true if expected != found => Reject::WrongPayload { expected, found },
@@ -261,25 +257,19 @@ impl<B: PushedGradient> Shard<B> {
 
     /// Aborts the pending checkpoint part, and reports the reason to the coordinator.
     fn fail_collection(&mut self, reason: String, out: &mut Vec<Effect>) {
-        if let Some(checkpoint) = self.abort_collection() {
+        let Some(collector) = &mut self.residuals else { return };
+        if let Some(PendingCollection { checkpoint, .. }) = collector.collection.take() {
+            collector.table.abort_checkpoint();
             out.push(Effect::Report(Report::CheckpointSaved { checkpoint, part: Err(reason) }));
         }
     }
 
-    fn abort_collection(&mut self) -> Option<u64> {
-        let collector = self.residuals.as_mut()?;
-        let collection = collector.collection.take()?;
-        collector.table.abort_checkpoint();
-        Some(collection.checkpoint)
-    }
-
     /// Aborts the collection for a checkpoint that the coordinator has canceled.
     pub(super) fn cancel_collection_for(&mut self, checkpoint: u64) {
-        let is_same_checkpoint = |collector: &ResidualCollector| {
-            collector.collection.as_ref().is_some_and(|k| k.checkpoint == checkpoint)
-        };
-        if self.residuals.as_ref().is_some_and(is_same_checkpoint) {
-            self.abort_collection();
+        if let Some(collector) = &mut self.residuals
+            && collector.collection.take_if(|k| k.checkpoint == checkpoint).is_some()
+        {
+            collector.table.abort_checkpoint();
         }
     }
 
@@ -311,14 +301,11 @@ impl<B: PushedGradient> Shard<B> {
         clients: &[ClientId],
         out: &mut Vec<Effect>,
     ) {
-        let is_federated = self.is_federated;
         let Some(collector) = &mut self.residuals else { return };
         let state = collector.incarnations.entry(worker).or_default();
-        let own = [ClientId(worker.0)];
-        let clients: Vec<ClientId> = match (is_federated, collector.workers_choose_clients) {
-            (false, _) if state.is_restored => return,
-            (false, _) => own.to_vec(),
-            (true, true) if state.is_restored => return,
+        let clients: Vec<ClientId> = match (self.is_federated, collector.workers_choose_clients) {
+            (false, _) | (true, true) if state.is_restored => return,
+            (false, _) => vec![ClientId(worker.0)],
             (true, true) => collector.table.clients_of(worker).collect(),
             (true, false) => clients.to_vec(),
         };
