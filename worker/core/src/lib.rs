@@ -32,6 +32,10 @@ pub use event::{
     AckPolicy, Effect, Event, Pull, Push, PushResult, Reply, ResidualFeedback, ResidualVersion, Work,
 };
 
+/// The effects that end a push as if it had never been made.
+const PUSH_UNDONE: [Effect; 2] =
+    [Effect::Feedback(ResidualFeedback::Undone), Effect::PushCompleted(PushResult::Unused)];
+
 /// A push that not all shards have acknowledged yet.
 #[derive(Clone, Copy, Debug)]
 struct InFlightPush {
@@ -293,10 +297,7 @@ impl Worker {
                 let repeats = std::mem::take(&mut self.is_repeat_push);
                 if self.has_obsolete_parameters {
                     self.links.iter_mut().for_each(|link| link.base = link.last_pulled);
-                    out.extend([
-                        Effect::Feedback(ResidualFeedback::Undone),
-                        Effect::PushCompleted(PushResult::Unused),
-                    ]);
+                    out.extend(PUSH_UNDONE);
                     self.wants_parameters = pull;
                     if pull {
                         self.pull_from_all(step, out);
@@ -338,8 +339,7 @@ impl Worker {
             // This worker's held pushes and its push in flight are all void, so they are recomputed.
             self.next = next;
             if self.in_flight.take().is_some() {
-                out.push(Effect::Feedback(ResidualFeedback::Undone));
-                out.push(Effect::PushCompleted(PushResult::Unused));
+                out.extend(PUSH_UNDONE);
             }
             if busy && self.wants_parameters {
                 self.pull_from_all(next.step, out);
@@ -348,10 +348,7 @@ impl Worker {
         }
         if self.held.is_some_and(|held| held.sequence >= next.sequence) {
             self.held = None;
-            out.extend([
-                Effect::Feedback(ResidualFeedback::Undone),
-                Effect::PushCompleted(PushResult::Unused),
-            ]);
+            out.extend(PUSH_UNDONE);
         }
         let still_counts = |p: &InFlightPush| p.sequence >= next.sequence && p.step >= next.step;
         if self.in_flight.as_ref().is_some_and(still_counts) {
@@ -371,10 +368,7 @@ impl Worker {
         if let Some(pushed) = self.in_flight.take() {
             if pushed.sequence < next.sequence && next.step <= pushed.step {
                 // The push was held when the worker disconnected and is now void, so its step is repeated.
-                out.extend([
-                    Effect::Feedback(ResidualFeedback::Undone),
-                    Effect::PushCompleted(PushResult::Unused),
-                ]);
+                out.extend(PUSH_UNDONE);
             } else if pushed.sequence < next.sequence {
                 // The push may be applied on some shards and void on others. Resend it to learn each shard's
                 // outcome.
@@ -552,10 +546,7 @@ impl Worker {
         let pushed = self.in_flight.take().expect("an acknowledged push was in flight");
         if self.links.iter().all(|l| l.is_void) {
             self.next = self.pending_resume.take().expect("only a resent push is marked as void");
-            out.extend([
-                Effect::Feedback(ResidualFeedback::Undone),
-                Effect::PushCompleted(PushResult::Unused),
-            ]);
+            out.extend(PUSH_UNDONE);
             return;
         }
         let void = (0..self.links.len()).filter(|&shard| self.links[shard].is_void);
