@@ -61,6 +61,7 @@ pub struct Encoder {
     seed: u64,
     /// Where each variable lies in the flat buffer.
     variables: Vec<Range<usize>>,
+    parameter_count: usize,
     /// Which variables are running statistics; empty if none is. They are sent exactly, and have no residual.
     is_statistic: Vec<bool>,
     /// Which variables the latest push omits; empty if it has all.
@@ -114,38 +115,34 @@ struct Residual {
 impl Encoder {
     /// Creates an encoder with no residuals.
     pub fn new(codec: Codec, seed: u64, layout: &Layout, placement: &Placement) -> Self {
-        let variables: Vec<_> = layout.ranges().collect();
+        let parameter_count = layout.total() as usize;
         let slice_map = SliceMap::new(layout, placement);
         let byte_ranges = (0..slice_map.shards())
             .map(|shard| slice_byte_ranges(codec, slice_map.shard_slices(shard)))
             .collect();
-        let pending_residual =
-            AlignedFloats::zeros(if codec.is_biased() { layout.total() as usize } else { 0 });
+        let pending_residual = AlignedFloats::zeros(if codec.is_biased() { parameter_count } else { 0 });
         let factored = (codec == Codec::Factors).then(|| FactoredSlices::new(&slice_map));
-        let exported_residual_ids = vec![BTreeMap::new(); placement.shards() as usize];
-        let (payload_pools, in_flight_payloads) = (
-            vec![Recycler::default(); exported_residual_ids.len()],
-            vec![Vec::new(); exported_residual_ids.len()],
-        );
+        let shards = placement.shards() as usize;
         Self {
             codec,
             seed,
-            variables,
+            variables: layout.ranges().collect(),
+            parameter_count,
             is_statistic: Vec::new(),
             is_omitted: Vec::new(),
             slice_map,
             byte_ranges,
             prepared_codecs: Vec::new(),
             scratch: CodecScratch::default(),
-            payload_pools,
+            payload_pools: vec![Recycler::default(); shards],
             partial_payloads: Vec::new(),
             factored,
-            in_flight_payloads,
+            in_flight_payloads: vec![Vec::new(); shards],
             residuals: BTreeMap::new(),
             pre_round_residuals: BTreeMap::new(),
             retains_pre_round_residuals: false,
             restored_from_shards: BTreeMap::new(),
-            exported_residual_ids,
+            exported_residual_ids: vec![BTreeMap::new(); shards],
             last_residual_id: 0,
             pending_push: None,
             pending_residual,
@@ -178,8 +175,11 @@ impl Encoder {
         if self.codec == Codec::F32 {
             return None;
         }
-        let values = self.variables.last().map_or(0, |variable| variable.end);
-        assert_eq!(gradient.len(), values, "the gradient must have one element per model parameter");
+        assert_eq!(
+            gradient.len(),
+            self.parameter_count,
+            "the gradient must have one element per model parameter"
+        );
         if Self::supports_parts(self.codec) {
             self.begin_parts(client, step);
             self.encode_part(0, gradient);
@@ -483,9 +483,8 @@ impl Encoder {
             // Alternate between two buffers to keep the working set small.
             self.spare_residual = Some(before.values);
         }
-        self.pending_residual = self.spare_residual.take().unwrap_or_else(|| {
-            AlignedFloats::zeros(self.variables.last().map_or(0, |variable| variable.end))
-        });
+        self.pending_residual =
+            self.spare_residual.take().unwrap_or_else(|| AlignedFloats::zeros(self.parameter_count));
     }
 
     /// Restores a shard's part of a client's residual, given as the shard's slices concatenated. Has no
@@ -506,10 +505,7 @@ impl Encoder {
         }
         self.last_residual_id += 1;
         let id = self.last_residual_id;
-        let zeros = || Residual {
-            id,
-            values: AlignedFloats::zeros(self.variables.last().map_or(0, |variable| variable.end)),
-        };
+        let zeros = || Residual { id, values: AlignedFloats::zeros(self.parameter_count) };
         let residual = self.residuals.entry(client).or_insert_with(zeros);
         let mut rest = values;
         for SliceRange { flat, .. } in self.slice_map.shard_slices(shard) {
