@@ -156,8 +156,6 @@ pub enum DataError {
         found_names: String,
     },
     #[error("{}{}: {problem}; hint: {hint}", file.display(), line.map_or_else(String::new, |line| format!(" line {line}")))]
-    Ratings { file: PathBuf, line: Option<u64>, problem: String, hint: String },
-    #[error("{}{}: {problem}; hint: {hint}", file.display(), line.map_or_else(String::new, |line| format!(" line {line}")))]
     Invalid { file: PathBuf, line: Option<u64>, problem: String, hint: String },
     #[error("{worker} was assigned no examples, but needs at least one")]
     NoExamples { worker: windlass_common::ids::WorkerId },

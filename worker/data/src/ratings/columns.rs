@@ -4,7 +4,6 @@ use std::path::Path;
 
 use windlass_common::plan::{RatingColumns, RatingSchema};
 
-use super::ratings_error;
 use crate::DataError;
 use crate::layout::FileLayout;
 use crate::names::NameIndex;
@@ -104,7 +103,7 @@ impl<'a> FirstRow<'a> {
 
     /// An error that points to this row.
     pub(super) fn error(&self, problem: impl Into<String>, hint: impl Into<String>) -> DataError {
-        ratings_error(self.file, Some(self.line).filter(|&line| line > 0), problem, hint)
+        DataError::invalid(self.file, Some(self.line).filter(|&line| line > 0), problem, &hint.into())
     }
 }
 

@@ -210,23 +210,14 @@ impl RatingData {
         let validation = (sought > 0).then(|| train.hold_out(sought as usize));
         if !plan.data.fingerprint.is_empty() && train.fingerprint() != plan.data.fingerprint {
             let problem = "these are not the ratings that the run was planned with";
-            return Err(ratings_error(path, None, problem, "pass the original data with `--data`"));
+            return Err(DataError::invalid(path, None, problem, "pass the original data with `--data`"));
         }
         Ok(Self { train, validation, test, warnings })
     }
 }
 
-fn ratings_error(
-    file: &Path,
-    line: Option<u64>,
-    problem: impl Into<String>,
-    hint: impl Into<String>,
-) -> DataError {
-    DataError::Ratings { file: file.to_owned(), line, problem: problem.into(), hint: hint.into() }
-}
-
 fn no_ratings_error(file: &Path) -> DataError {
-    ratings_error(file, None, "the file has no ratings", "each line needs a user, an item and a rating")
+    DataError::invalid(file, None, "the file has no ratings", "each line needs a user, an item and a rating")
 }
 
 #[cfg(test)]
