@@ -166,6 +166,12 @@ impl DataError {
         Self::Invalid { file: file.to_owned(), line, problem: problem.into(), hint: hint.to_owned() }
     }
 
+    /// Fails if `file` has more than `limit` of `what`.
+    #[inline]
+    pub(super) fn check_limit(file: &Path, what: &'static str, found: u64, limit: u64) -> Result<(), Self> {
+        if found > limit { Err(Self::TooMany { file: file.to_owned(), what, found, limit }) } else { Ok(()) }
+    }
+
     pub(super) fn missing(sought: &str, folder: &Path) -> Self {
         Self::Missing { sought: sought.to_owned(), folder: folder.to_owned() }
     }

@@ -149,11 +149,7 @@ impl TextFiles {
                 self.ignored.push(path);
             }
         }
-        if self.train.len() > PARTS_MAX {
-            let (found, limit) = (self.train.len() as u64, PARTS_MAX as u64);
-            return Err(DataError::TooMany { file: directory.to_owned(), what: "files", found, limit });
-        }
-        Ok(())
+        DataError::check_limit(directory, "files", self.train.len() as u64, PARTS_MAX as u64)
     }
 
     /// If every part names its split, retains only those for training. The test files are those of the test split, or

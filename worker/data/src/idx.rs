@@ -290,13 +290,8 @@ fn parse(file: &Path, mut source: FileSource<'_>, kind: IdxKind) -> Result<IdxCo
         let what = if examples == 0 { "examples" } else { "pixels" };
         return Err(DataError::Empty { file: owned(), what });
     }
-    let too_many = |what, found, limit| DataError::TooMany { file: owned(), what, found, limit };
-    if examples > EXAMPLES_MAX {
-        return Err(too_many("examples", examples, EXAMPLES_MAX));
-    }
-    if features > FEATURES_MAX {
-        return Err(too_many("pixels per image", features, FEATURES_MAX));
-    }
+    DataError::check_limit(file, "examples", examples, EXAMPLES_MAX)?;
+    DataError::check_limit(file, "pixels per image", features, FEATURES_MAX)?;
     // At most 2^32 times 2^20, so this cannot overflow.
     let payload = examples * features;
     if payload > BYTES_MAX {

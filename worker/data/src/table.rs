@@ -160,10 +160,12 @@ impl CsvTable {
         if role.has_labels {
             table.dictionaries().for_each(|column| column.merge_equivalent(None));
         }
-        if table.labels.entries.len() > CLASSES_MAX {
-            let (found, limit) = (table.labels.entries.len() as u64, CLASSES_MAX as u64);
-            return Err(DataError::TooMany { file: table.file, what: "classes", found, limit });
-        }
+        DataError::check_limit(
+            &table.file,
+            "classes",
+            table.labels.entries.len() as u64,
+            CLASSES_MAX as u64,
+        )?;
         let defines_classes = role.has_owners && columns.schema.classes.is_empty();
         table.warnings.extend(defines_classes.then(|| find_suspicious_class(&table.labels)).flatten());
         table.warnings.extend(table.unlabeled.warning());
@@ -262,19 +264,11 @@ impl CsvTable {
         columns: ColumnOptions<'_>,
         role: FileRole<'_>,
     ) -> Result<Self, DataError> {
-        let (file, width) =
-            (file.to_owned(), features.iter().map(|column| columns.schema.width(column)).sum());
-        if width as u64 > FEATURES_MAX {
-            return Err(DataError::TooMany {
-                file,
-                what: "columns",
-                found: width as u64,
-                limit: FEATURES_MAX,
-            });
-        }
+        let width = features.iter().map(|column| columns.schema.width(column)).sum();
+        DataError::check_limit(file, "columns", width as u64, FEATURES_MAX)?;
         let group = columns.group.filter(|_| role.has_owners);
         Ok(Self {
-            file,
+            file: file.to_owned(),
             feature_names: features.to_vec(),
             width,
             one_hot: OneHot::new(features, columns.schema),
@@ -316,12 +310,9 @@ impl CsvTable {
     }
 
     fn check_size(&self) -> Result<(), DataError> {
-        let (file, found) = (|| self.file.clone(), self.labels.row_codes.len() as u64);
-        if found > EXAMPLES_MAX {
-            return Err(DataError::TooMany { file: file(), what: "examples", found, limit: EXAMPLES_MAX });
-        }
+        DataError::check_limit(&self.file, "examples", self.labels.row_codes.len() as u64, EXAMPLES_MAX)?;
         if 4 * self.values.len() as u64 > BYTES_MAX {
-            Err(DataError::TooLarge { file: file() })
+            Err(DataError::TooLarge { file: self.file.clone() })
         } else {
             Ok(())
         }

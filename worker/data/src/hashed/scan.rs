@@ -136,13 +136,11 @@ impl Scanner<'_> {
     }
 
     fn finish(mut self, path: &Path, is_regression: Option<bool>) -> Result<Scan, DataError> {
-        let (schema, file) = (&self.plan.data.schema, path.to_owned());
+        let schema = &self.plan.data.schema;
         if self.rows == 0 {
             return Err(self.unlabeled.no_examples(path));
         }
-        if self.rows > EXAMPLES_MAX {
-            return Err(DataError::TooMany { file, what: "examples", found: self.rows, limit: EXAMPLES_MAX });
-        }
+        DataError::check_limit(path, "examples", self.rows, EXAMPLES_MAX)?;
         for file in &mut self.files {
             let end = file.end();
             file.index.retain(|position| position.rows.is_multiple_of(self.spacing) || *position == end);

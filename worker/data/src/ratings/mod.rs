@@ -51,10 +51,7 @@ impl Ratings {
                 ratings.users.push(key_of(&user));
                 ratings.items.push(key_of(&item));
                 ratings.values.extend(rating);
-                if ratings.values.len() as u64 > EXAMPLES_MAX {
-                    let (file, found) = (files[0].clone(), EXAMPLES_MAX + 1);
-                    return Err(DataError::TooMany { file, what: "ratings", found, limit: EXAMPLES_MAX });
-                }
+                DataError::check_limit(&files[0], "ratings", ratings.values.len() as u64, EXAMPLES_MAX)?;
             }
             unlabeled.add(reader.unlabeled());
             Ok(())
