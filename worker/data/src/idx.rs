@@ -144,16 +144,15 @@ fn find_unique(
 pub(super) fn load(files: &IdxFiles, directory: &Path) -> Result<Data, DataError> {
     let train = load_pair(&files.train)?;
     let test = load_pair(&files.test)?;
-    if train.features != test.features {
+    if train.feature_count != test.feature_count {
         return Err(DataError::FeatureCount {
             file: files.test.images.clone(),
-            found: test.features,
+            found: test.feature_count,
             train_file: files.train.images.clone(),
-            expected: train.features,
+            expected: train.feature_count,
         });
     }
     // The test labels are validated later, once the run's classes are known.
-    let (train, test) = (train.into_dataset(), test.into_dataset());
     let names = DataNames {
         classes: (0..train.classes).map(|class| class.to_string()).collect(),
         ..DataNames::default()
@@ -169,7 +168,7 @@ pub(super) fn load_test(directory: &Path, classes: usize) -> Result<Option<Datas
     let labels = find_unique(directory, &names, "test labels", |name| is_test(name) && is_labels(name))?;
     let (Some(images), Some(labels)) = (images, labels) else { return Ok(None) };
     let pair = SplitFiles { images, labels };
-    load_pair(&pair)?.into_dataset().with_classes(classes, &pair.labels).map(Some)
+    load_pair(&pair)?.with_classes(classes, &pair.labels).map(Some)
 }
 
 impl Data {
@@ -184,9 +183,7 @@ impl Data {
         self.test = self.test.with_classes(classes, &self.source)?;
         Ok(self)
     }
-}
 
-impl Data {
     /// Extends IDX data to `classes` classes if it has fewer. CSV data has named classes and is returned
     /// unchanged.
     ///
@@ -219,23 +216,7 @@ impl Dataset {
     }
 }
 
-/// The images and labels read from one pair of IDX files.
-struct IdxExamples {
-    pixels: Vec<u8>,
-    labels: Vec<u8>,
-    /// The number of pixels per image.
-    features: usize,
-}
-
-impl IdxExamples {
-    fn into_dataset(self) -> Dataset {
-        let classes = self.labels.iter().copied().max().map_or(0, usize::from) + 1;
-        let labels = self.labels.into_iter().map(u32::from).collect();
-        Dataset::new(Features::Bytes(self.pixels), labels, classes)
-    }
-}
-
-fn load_pair(pair: &SplitFiles) -> Result<IdxExamples, DataError> {
+fn load_pair(pair: &SplitFiles) -> Result<Dataset, DataError> {
     // Read the labels first. They are small, so an invalid label file is detected before the images are read.
     let labels = parse(&pair.labels, FileSource::open(&pair.labels)?, IdxKind::Labels)?;
     let images = parse(&pair.images, FileSource::open(&pair.images)?, IdxKind::Images)?;
@@ -247,7 +228,9 @@ fn load_pair(pair: &SplitFiles) -> Result<IdxExamples, DataError> {
             labels: labels.examples,
         });
     }
-    Ok(IdxExamples { pixels: images.bytes, labels: labels.bytes, features: images.features as usize })
+    let classes = labels.bytes.iter().copied().max().map_or(0, usize::from) + 1;
+    let labels = labels.bytes.into_iter().map(u32::from).collect();
+    Ok(Dataset::new(Features::Bytes(images.bytes), labels, classes))
 }
 
 /// The dimensions and raw data of one IDX file.
