@@ -6,6 +6,7 @@ use std::path::Path;
 use flate2::bufread::MultiGzDecoder;
 
 use super::pipe::SharedFile;
+use super::text::read_error;
 use super::{DataError, built_in};
 
 /// The first bytes of a gzip file.
@@ -18,16 +19,11 @@ pub(super) struct FileSource<'a> {
     /// The file's path, for error messages.
     file: &'a Path,
     /// The reader that yields the file's bytes, decompressed if necessary.
-    content: SourceReader<'a>,
+    content: Box<dyn Read + 'a>,
+    is_gzip: bool,
     /// An upper bound on the file's decompressed size. It caps allocations, regardless of the size that a
     /// header claims.
     output_bytes_max: u64,
-}
-
-/// A reader that passes a file's bytes through or decompresses them with gzip.
-enum SourceReader<'a> {
-    Plain(Box<dyn BufRead + 'a>),
-    Gzip(Box<MultiGzDecoder<Box<dyn BufRead + 'a>>>),
 }
 
 impl<'a> FileSource<'a> {
@@ -35,26 +31,20 @@ impl<'a> FileSource<'a> {
         if let Some(content) = built_in::content(file) {
             return Self::new(file, content, content.len() as u64);
         }
-        let opened =
-            SharedFile::open(file).map_err(|source| DataError::Read { file: file.to_owned(), source })?;
+        let opened = SharedFile::open(file).map_err(|source| read_error(file, source))?;
         let length = opened.bytes;
         Self::new(file, BufReader::with_capacity(1 << 16, opened), length)
     }
 
     /// Wraps the reader of a file that is `length` bytes long. Gzip is recognized by the first two bytes, not
     /// by the file name.
-    pub(super) fn new(file: &'a Path, reader: impl BufRead + 'a, length: u64) -> Result<Self, DataError> {
-        let mut reader: Box<dyn BufRead + 'a> = Box::new(reader);
-        let start = reader.fill_buf().map_err(|source| DataError::Read { file: file.to_owned(), source })?;
+    pub(super) fn new(file: &'a Path, mut reader: impl BufRead + 'a, length: u64) -> Result<Self, DataError> {
+        let start = reader.fill_buf().map_err(|source| read_error(file, source))?;
         Ok(if start.starts_with(&GZIP_MAGIC) {
             let output_bytes_max = length.saturating_mul(COMPRESSION_RATIO_MAX);
-            Self {
-                file,
-                content: SourceReader::Gzip(Box::new(MultiGzDecoder::new(reader))),
-                output_bytes_max,
-            }
+            Self { file, content: Box::new(MultiGzDecoder::new(reader)), is_gzip: true, output_bytes_max }
         } else {
-            Self { file, content: SourceReader::Plain(reader), output_bytes_max: length }
+            Self { file, content: Box::new(reader), is_gzip: false, output_bytes_max: length }
         })
     }
 
@@ -62,20 +52,13 @@ impl<'a> FileSource<'a> {
     pub(super) fn read_up_to(&mut self, count: u64, buffer: &mut Vec<u8>) -> Result<(), DataError> {
         let file = self.file;
         let capacity = usize::try_from(count.min(self.output_bytes_max)).unwrap_or(usize::MAX);
-        buffer.try_reserve_exact(capacity).map_err(|_| DataError::Read {
-            file: file.to_owned(),
-            source: io::ErrorKind::OutOfMemory.into(),
+        buffer
+            .try_reserve_exact(capacity)
+            .map_err(|_| read_error(file, io::ErrorKind::OutOfMemory.into()))?;
+        (&mut self.content).take(count).read_to_end(buffer).map_err(|source| match self.is_gzip {
+            true => DataError::Gzip { file: file.to_owned(), source },
+            false => read_error(file, source),
         })?;
-        match &mut self.content {
-            SourceReader::Plain(reader) => reader
-                .take(count)
-                .read_to_end(buffer)
-                .map_err(|source| DataError::Read { file: file.to_owned(), source })?,
-            SourceReader::Gzip(reader) => reader
-                .take(count)
-                .read_to_end(buffer)
-                .map_err(|source| DataError::Gzip { file: file.to_owned(), source })?,
-        };
         Ok(())
     }
 }
