@@ -43,9 +43,13 @@ impl Dataset {
         }
     }
 
-    /// Takes over what there is to report about the files of the dataset that this one is a part of.
-    pub(super) fn with_remarks_of(self, whole: &Self) -> Self {
-        Self { warnings: whole.warnings.clone(), filled_cells: whole.filled_cells, ..self }
+    /// Splits off `count` held-out examples without groups, and returns the rest and those. The rest takes over what
+    /// there is to report about the files.
+    pub(super) fn split_off_held_out(self, count: usize) -> (Self, Self) {
+        // The cast is lossless, because loading checks that the number of examples fits in 32 bits.
+        let (held, rest) = hold_out(self.len() as u32, count);
+        let (held, rest) = (Self { groups: None, ..self.subset(&held) }, self.subset(&rest));
+        (Self { warnings: self.warnings, filled_cells: self.filled_cells, ..rest }, held)
     }
 }
 
@@ -87,11 +91,7 @@ impl Data {
         if examples == 0 || examples >= found as u64 {
             return Err(DataError::Validation { sought: examples, found, source_path: self.source });
         }
-        // The casts are lossless: loading checks that `found` fits in 32 bits, and `examples` is smaller.
-        let (held, rest) = hold_out(found as u32, examples as usize);
-        let mut test = self.train.subset(&held);
-        test.groups = None;
-        let train = self.train.subset(&rest).with_remarks_of(&self.train);
+        let (train, test) = self.train.split_off_held_out(examples as usize);
         Ok(Self { train, test, ..self })
     }
 }

@@ -13,7 +13,6 @@ use super::numbers::{CellError, NumberParser};
 use super::one_hot::{OneHot, input_rows};
 use super::record_reader::is_blank;
 use super::rows::{RowReader, Unlabeled};
-use super::split::hold_out;
 use super::text::decode;
 use super::{
     BYTES_MAX, CLASSES_MAX, ColumnOptions, DataError, DataNames, Dataset, EXAMPLES_MAX, FEATURES_MAX,
@@ -60,10 +59,8 @@ pub(super) fn load_with_holdout(
     }
     let names = table.names(columns.schema);
     let whole = table.into_dataset(ExpectedSchema::from_names(&names))?;
-    let (held, rest) = hold_out(examples as u32, (examples / TEST_ONE_IN).max(1));
-    let mut test = whole.subset(&held);
-    test.groups = None;
-    Ok((whole.subset(&rest).with_remarks_of(&whole), test, names))
+    let (train, test) = whole.split_off_held_out((examples / TEST_ONE_IN).max(1));
+    Ok((train, test, names))
 }
 
 /// Loads all examples of some files, using the classes and features that the schema lists.
