@@ -1,7 +1,6 @@
 //! Takes subsets of a dataset, such as the examples held out for validation.
 
-use windlass_common::rng::{Rng, RngPurpose};
-
+use super::partition::permutation;
 use super::{Data, DataError, Dataset, Features, Groups};
 
 /// The seed for held-out examples. It is fixed, so that the same examples are held out in every run and on
@@ -14,8 +13,7 @@ const HOLD_OUT_SEED: u64 = 0;
 /// # Panics
 /// If `held` is greater than `examples`.
 pub(super) fn hold_out(examples: u32, held: usize) -> (Vec<u32>, Vec<u32>) {
-    let mut order: Vec<u32> = (0..examples).collect();
-    Rng::new(HOLD_OUT_SEED, RngPurpose::Partition).shuffle(&mut order);
+    let mut order = permutation(HOLD_OUT_SEED, examples);
     let mut rest = order.split_off(held);
     order.sort_unstable();
     rest.sort_unstable();

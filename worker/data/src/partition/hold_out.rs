@@ -23,17 +23,8 @@ pub fn hold_out(partitions: &mut ClientPartitions, fraction: f64, seed: u64) -> 
         let count = count.min(examples.len().saturating_sub(1));
         let mut is_held: Vec<bool> = (0..examples.len()).map(|index| index < count).collect();
         Rng::new(seed, RngPurpose::PartitionPart(RNG_STREAM_OFFSET + client)).shuffle(&mut is_held);
-        let mut held = Vec::with_capacity(count);
-        let mut index = 0;
-        examples.retain(|&example| {
-            let is_held_out = is_held[index];
-            index += 1;
-            if is_held_out {
-                held.push(example);
-            }
-            !is_held_out
-        });
-        held
+        let mut is_held = is_held.into_iter();
+        examples.extract_if(.., |_| is_held.next() == Some(true)).collect()
     };
     (0..).zip(&mut partitions.clients).map(split_client).collect()
 }

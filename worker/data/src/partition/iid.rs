@@ -13,9 +13,14 @@ use windlass_common::rng::{Rng, RngPurpose};
 pub fn partition_iid(seed: u64, examples: usize, clients: usize) -> Vec<Vec<u32>> {
     assert!(clients > 0, "partitioning requires at least one client");
     let count = u32::try_from(examples).expect("the number of examples fits in 32 bits");
+    split_by_sizes(&permutation(seed, count), &even_sizes(examples, clients))
+}
+
+/// Returns the indices `0..count` in a random order that depends only on the seed.
+pub(crate) fn permutation(seed: u64, count: u32) -> Vec<u32> {
     let mut order: Vec<u32> = (0..count).collect();
     Rng::new(seed, RngPurpose::Partition).shuffle(&mut order);
-    split_by_sizes(&order, &even_sizes(examples, clients))
+    order
 }
 
 /// Splits `total` into `parts` sizes that differ by at most one, with the larger sizes first.
@@ -27,21 +32,13 @@ pub(super) fn even_sizes(total: usize, parts: usize) -> Vec<usize> {
 /// Splits `items` into consecutive parts of the given sizes.
 pub(super) fn split_by_sizes(items: &[u32], sizes: &[usize]) -> Vec<Vec<u32>> {
     let mut rest = items;
-    sizes
-        .iter()
-        .map(|&size| {
-            let (part, others) = rest.split_at(size);
-            rest = others;
-            part.to_vec()
-        })
-        .collect()
+    sizes.iter().map(|&size| rest.split_off(..size).expect("there are enough items").to_vec()).collect()
 }
 
 /// Returns the example indices of each class, in a random order that depends only on the seed.
 pub(super) fn shuffled_classes(seed: u64, labels: &[u32], classes: usize) -> Vec<Vec<u32>> {
     // The cast is lossless, because loading rejects datasets whose size does not fit in 32 bits.
-    let mut order: Vec<u32> = (0..labels.len() as u32).collect();
-    Rng::new(seed, RngPurpose::Partition).shuffle(&mut order);
+    let order = permutation(seed, labels.len() as u32);
     let mut examples = vec![Vec::new(); classes];
     for example in order {
         examples[labels[example as usize] as usize].push(example);

@@ -1,8 +1,8 @@
 //! Partitions examples at random, with log-normally distributed partition sizes.
 
-use windlass_common::rng::{self, Rng, RngPurpose};
+use windlass_common::rng::{self, RngPurpose};
 
-use super::iid::split_by_sizes;
+use super::iid::{permutation, split_by_sizes};
 
 /// Splits a random permutation into parts whose sizes are proportional to `exp(sigma * z)`, where `z` is
 /// standard normal.
@@ -12,8 +12,7 @@ use super::iid::split_by_sizes;
 /// at least as many examples as clients.
 pub(super) fn partition(seed: u64, examples: usize, clients: usize, sigma: f64) -> Vec<Vec<u32>> {
     // The cast is lossless, because loading rejects datasets whose size does not fit in 32 bits.
-    let mut order: Vec<u32> = (0..examples as u32).collect();
-    Rng::new(seed, RngPurpose::Partition).shuffle(&mut order);
+    let order = permutation(seed, examples as u32);
     split_by_sizes(&order, &sizes(examples, &weights(seed, clients, sigma)))
 }
 

@@ -22,6 +22,7 @@ pub use class_table::{ClassTable, Spread};
 pub use error::DataPartitionError;
 pub use hold_out::hold_out;
 pub use iid::partition_iid;
+pub(crate) use iid::permutation;
 pub use noise::FeatureNoise;
 
 use super::{Dataset, Groups};
