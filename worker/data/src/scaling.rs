@@ -53,27 +53,13 @@ impl Dataset {
     /// The mean and the variance of each feature. Missing cells, which are NaN, do not count.
     pub(super) fn moments(&self) -> Moments {
         let Some(rows) = self.input_rows() else { return Moments::default() };
-        // Accumulate differences from a feature's first value. Squaring the raw features would lose precision
-        // for large values with a small spread, such as years.
-        let mut sums = vec![(0_u64, 0.0, 0.0, 0.0); self.feature_count];
+        let mut sums = vec![RunningMoments::default(); self.feature_count];
         for example in rows {
             let present = sums.iter_mut().zip(&*example).filter(|(_, value)| !value.is_nan());
-            for ((count, first, sum, squares), &value) in present {
-                if *count == 0 {
-                    *first = f64::from(value);
-                }
-                let distance = f64::from(value) - *first;
-                *count += 1;
-                *sum += distance;
-                *squares += distance * distance;
-            }
+            present.for_each(|(sums, &value)| sums.add(value.into()));
         }
-        let feature_moments = |(count, first, sum, squares): (u64, f64, f64, f64)| {
-            let examples = count.max(1) as f64;
-            let shift = sum / examples;
-            (count, first + shift, (squares / examples - shift * shift).max(0.0))
-        };
-        let (counts, means, variances) = sums.into_iter().map(feature_moments).collect();
+        let (counts, (means, variances)) =
+            sums.iter().map(|sums| (sums.count, sums.mean_and_variance())).unzip();
         Moments { examples: self.len() as u64, counts, means, variances }
     }
 
@@ -106,6 +92,37 @@ impl Dataset {
             self.len() >= EXAMPLES_MIN && range(feature) < 1.5 * last as f32 && rises(feature)
         })?;
         self.one_hot.as_ref().map_or(Some(column), |one_hot| one_hot.offsets().nth(column))
+    }
+}
+
+/// The sums for a mean and a standard deviation. They are of the differences from the first number, which keeps
+/// the precision of large numbers with a small spread.
+#[derive(Clone, Debug, Default)]
+pub(super) struct RunningMoments {
+    pub(super) count: u64,
+    first: Option<f64>,
+    sum: f64,
+    squares: f64,
+}
+
+impl RunningMoments {
+    #[inline]
+    pub(super) fn add(&mut self, number: f64) {
+        let distance = number - *self.first.get_or_insert(number);
+        self.count += 1;
+        self.sum += distance;
+        self.squares += distance * distance;
+    }
+
+    /// The mean and the standard deviation.
+    pub(super) fn finish(&self) -> [f64; 2] {
+        let (mean, variance) = self.mean_and_variance();
+        [mean, variance.sqrt()]
+    }
+
+    fn mean_and_variance(&self) -> (f64, f64) {
+        let [shift, square] = [self.sum, self.squares].map(|sum| sum / self.count.max(1) as f64);
+        (self.first.unwrap_or(0.0) + shift, (square - shift * shift).max(0.0))
     }
 }
 

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use windlass_common::plan::{DecimalSeparator, Schema};
 
 use super::reader::ExampleReader;
-use super::scan::RunningMoments;
 use crate::DataError;
 use crate::columns::preview_names;
 use crate::numbers::{canonical_number, parse_small_integer};
+use crate::scaling::RunningMoments;
 use crate::table::quote;
 use crate::text::decode;
 

@@ -9,6 +9,7 @@ use super::labels::{LabelKind, LabelStatistics};
 use super::reader::{ExampleReader, FileFormat};
 use crate::numbers::CellError;
 use crate::rows::Unlabeled;
+use crate::scaling::RunningMoments;
 use crate::{DataError, EXAMPLES_MAX};
 
 /// The least number of rows between two positions of the index. It doubles as the data grows.
@@ -161,30 +162,5 @@ impl Scanner<'_> {
             features_per_row: self.pairs.div_ceil(self.rows) + schema.features.len() as u64,
             value_max: self.value_max,
         })
-    }
-}
-
-/// The sums for a mean and a standard deviation. They are of the differences from the first number, which keeps
-/// the precision of large numbers with a small spread.
-#[derive(Clone, Debug, Default)]
-pub(super) struct RunningMoments {
-    pub(super) count: u64,
-    first: Option<f64>,
-    sum: f64,
-    squares: f64,
-}
-
-impl RunningMoments {
-    pub(super) fn add(&mut self, number: f64) {
-        let distance = number - *self.first.get_or_insert(number);
-        self.count += 1;
-        self.sum += distance;
-        self.squares += distance * distance;
-    }
-
-    /// The mean and the standard deviation.
-    pub(super) fn finish(&self) -> [f64; 2] {
-        let [shift, square] = [self.sum, self.squares].map(|sum| sum / self.count.max(1) as f64);
-        [self.first.unwrap_or(0.0) + shift, (square - shift * shift).max(0.0).sqrt()]
     }
 }
