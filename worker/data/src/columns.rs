@@ -185,32 +185,20 @@ fn assign_roles(
         return Err(DataError::Empty { file: file.to_owned(), what });
     }
     let found = deduplicate_names(found.into_iter());
-    let Some(expected) = role.expected.filter(|_| has_expected_features) else {
-        if let Some(column) = columns.schema.categories.keys().find(|column| !found.contains(column)) {
-            return Err(DataError::NotAFeature {
-                file: file.to_owned(),
-                column: quote(column),
-                found: preview_names(&found),
-            });
+    let (order, feature_names) = match role.expected.filter(|_| has_expected_features) {
+        Some(expected) => (match_names(file, &found, expected)?, expected.features.to_vec()),
+        None => {
+            if let Some(column) = columns.schema.categories.keys().find(|column| !found.contains(column)) {
+                let (column, found) = (quote(column), preview_names(&found));
+                return Err(DataError::NotAFeature { file: file.to_owned(), column, found });
+            }
+            ((0..found.len()).collect(), found)
         }
-        features
-            .iter()
-            .enumerate()
-            .for_each(|(feature, &position)| roles[position] = ColumnRole::Feature(feature));
-        return Ok((roles, found));
     };
-    let order = match_names(&found, expected.features).map_err(|unmatched| {
-        let (file, whose) = (file.to_owned(), expected.origin.to_owned());
-        match unmatched {
-            NameMismatch::Unknown(column) => DataError::UnknownColumn { file, column: quote(column), whose },
-            NameMismatch::Missing(column) => DataError::MissingColumn { file, column: quote(column), whose },
-        }
-    })?;
-    features
-        .iter()
-        .zip(order)
-        .for_each(|(&position, feature)| roles[position] = ColumnRole::Feature(feature));
-    Ok((roles, expected.features.to_vec()))
+    for (position, feature) in features.into_iter().zip(order) {
+        roles[position] = ColumnRole::Feature(feature);
+    }
+    Ok((roles, feature_names))
 }
 
 /// Makes names unique by appending `.1`, `.2` and so on to repeated names.
@@ -224,26 +212,22 @@ fn deduplicate_names<'a>(names: impl Iterator<Item = &'a String>) -> Vec<String>
     distinct.collect()
 }
 
-/// A column name that occurs only in the file, or only in the expected schema.
-enum NameMismatch<'a> {
-    Unknown(&'a str),
-    Missing(&'a str),
-}
-
 /// Returns the index of each name in `expected`. Every expected name must occur exactly once.
-fn match_names<'a>(names: &'a [String], expected: &'a [String]) -> Result<Vec<usize>, NameMismatch<'a>> {
-    let index = NameIndex::new(expected);
-    let mut is_taken = vec![false; expected.len()];
+fn match_names(file: &Path, names: &[String], expected: ExpectedSchema<'_>) -> Result<Vec<usize>, DataError> {
+    let (file, whose) = (file.to_owned(), expected.origin.to_owned());
+    let index = NameIndex::new(expected.features);
+    let mut is_taken = vec![false; expected.features.len()];
     let mut order = Vec::with_capacity(names.len());
     for name in names {
-        let position =
-            index.find(name).filter(|&position| !is_taken[position]).ok_or(NameMismatch::Unknown(name))?;
+        let Some(position) = index.find(name).filter(|&position| !is_taken[position]) else {
+            return Err(DataError::UnknownColumn { file, column: quote(name), whose });
+        };
         is_taken[position] = true;
         order.push(position);
     }
-    match is_taken.iter().position(|&is_taken| !is_taken) {
+    match expected.features.iter().zip(is_taken).find(|(_, is_taken)| !is_taken) {
         None => Ok(order),
-        Some(missing) => Err(NameMismatch::Missing(&expected[missing])),
+        Some((missing, _)) => Err(DataError::MissingColumn { file, column: quote(missing), whose }),
     }
 }
 
@@ -264,14 +248,10 @@ fn find_group(
 }
 
 fn find_column(file: &Path, names: &[String], sought: &str) -> Result<usize, DataError> {
-    let file = file.to_owned();
     if names.iter().filter(|name| *name == sought).count() > 1 {
-        return Err(DataError::TwoColumns { file, column: sought.to_owned() });
+        return Err(DataError::TwoColumns { file: file.to_owned(), column: sought.to_owned() });
     }
-    if let Some(position) = NameIndex::new(names).find(sought) {
-        return Ok(position);
-    }
-    Err(missing_column_error(&file, names, sought))
+    NameIndex::new(names).find(sought).ok_or_else(|| missing_column_error(file, names, sought))
 }
 
 fn missing_column_error(file: &Path, names: &[String], sought: &str) -> DataError {
