@@ -2,6 +2,8 @@
 
 use std::ops::Index;
 
+use windlass_common::kernels::bits::pack_bits;
+
 /// The cells of a record. A line without quotes becomes one without a copy of each cell, unlike with the
 /// `csv` crate's records.
 #[derive(Clone, Debug, Default)]
@@ -69,7 +71,7 @@ impl Record {
         // A mask for 64 bytes at a time avoids most mispredicted branches.
         self.bytes.resize(length.next_multiple_of(64), !separator);
         for (start, block) in (0..).step_by(64).zip(self.bytes.as_chunks::<64>().0) {
-            let mut mask = positions_of(separator, block);
+            let mut mask = pack_bits(&block.map(|byte| u8::from(byte == separator)));
             self.ends.extend((0..mask.count_ones()).map(|_| {
                 let end = start + mask.trailing_zeros() as usize;
                 mask &= mask - 1;
@@ -78,15 +80,6 @@ impl Record {
         }
         self.bytes.truncate(length);
     }
-}
-
-/// A mask with a bit for each byte of the block that equals `byte`.
-fn positions_of(byte: u8, block: &[u8; 64]) -> u64 {
-    /// Multiplying by this collects the lowest bits of eight bytes in the highest byte.
-    const GATHER: u64 = 0x0102_0408_1020_4080;
-    let matches = block.map(|other| u8::from(other == byte));
-    let words = matches.as_chunks::<8>().0.iter().rev();
-    words.fold(0, |mask, word| mask << 8 | u64::from_le_bytes(*word).wrapping_mul(GATHER) >> 56)
 }
 
 impl Index<usize> for Record {
