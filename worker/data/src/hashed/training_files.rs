@@ -64,13 +64,8 @@ impl<'a> TrainingFiles<'a> {
             }
         };
         let next = file.index.partition_point(|position| start + position.rows <= row);
-        Ok(OpenFile {
-            reader: ExampleReader::at(Rc::clone(format), file.index[next - 1])?,
-            path,
-            file,
-            start,
-            next,
-        })
+        let reader = ExampleReader::at(Rc::clone(format), file.index[next - 1])?;
+        Ok(OpenFile { reader, file, start, next })
     }
 }
 
@@ -106,7 +101,6 @@ impl RowCursor<'_> {
 
 struct OpenFile<'a> {
     reader: ExampleReader,
-    path: PathBuf,
     file: &'a IndexedFile,
     /// The number of rows in earlier files.
     start: u64,
@@ -133,12 +127,8 @@ impl OpenFile<'_> {
         if !has_row || has_arrived && self.reader.rows.position != expected {
             let problem =
                 format!("up to line {}, this is not the data that the run was planned with", expected.lines);
-            return Err(DataError::invalid(
-                &self.path,
-                None,
-                problem,
-                "pass the original data with `--data`",
-            ));
+            let path = &self.reader.rows.format.path;
+            return Err(DataError::invalid(path, None, problem, "pass the original data with `--data`"));
         }
         self.next += usize::from(has_arrived);
         Ok(())
