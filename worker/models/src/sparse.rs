@@ -49,17 +49,9 @@ pub(super) fn tiled_density_max() -> f32 {
 /// Each output is a single chain of multiply-adds in term order, so the results are bitwise identical on all
 /// CPUs with fused multiply-add.
 pub(super) fn multiply(input: SparseMatrix<'_>, right: &[f32], width: usize, results: &mut [f32]) {
-    let (masks, mask_stride) = input.pattern.by_row();
+    let (masks, masks_per_row) = input.pattern.by_row();
     let (row_stride, copy_rows_min) = (input.pattern.columns(), aligned_copy_rows_min());
-    let layout = SparseLayout {
-        masks,
-        mask_stride,
-        masks_per_row: mask_stride,
-        offset: 0,
-        row_stride,
-        term_stride: 1,
-        copy_rows_min,
-    };
+    let layout = SparseLayout { masks, masks_per_row, offset: 0, row_stride, term_stride: 1, copy_rows_min };
     dispatch_by_cpu(input.values, layout, right, width, Accumulate::Replace, results);
 }
 
@@ -73,11 +65,10 @@ pub(super) fn multiply_transposed(
     accumulate: Accumulate,
     results: &mut [f32],
 ) {
-    let (words, mask_stride) = input.pattern.by_column();
+    let (words, masks_per_row) = input.pattern.by_column();
     let layout = SparseLayout {
-        masks: &words[rows.start * mask_stride..rows.end * mask_stride],
-        mask_stride,
-        masks_per_row: mask_stride,
+        masks: &words[rows.start * masks_per_row..rows.end * masks_per_row],
+        masks_per_row,
         offset: rows.start,
         row_stride: 1,
         term_stride: input.pattern.columns(),
@@ -91,8 +82,6 @@ pub(super) fn multiply_transposed(
 struct SparseLayout<'a> {
     /// One bit per element, set if the element is nonzero.
     masks: &'a [u64],
-    /// The distance in `masks` between consecutive output rows. Each row has `masks_per_row` words.
-    mask_stride: usize,
     /// The number of 64-bit words in `masks` for each output row.
     masks_per_row: usize,
     /// The index of the first element.
@@ -200,7 +189,7 @@ fn multiply_block<
             }
             None => rows.iter_mut().zip(right).for_each(|(to, row)| *to = row),
         }
-        let words = layout.masks[part..].iter().step_by(layout.mask_stride);
+        let words = layout.masks[part..].iter().step_by(layout.masks_per_row);
         for ((row, &word), results) in words.enumerate().zip(results.chunks_mut(width)) {
             if word == 0 && accumulate == Accumulate::Add {
                 continue;
@@ -335,11 +324,10 @@ mod tests {
         let (_, matrix) = matrix(9, TERMS_PER_BLOCK + 20, 30);
         let (values, width) = (matrix.as_slice().unwrap(), 241);
         let (pattern, right) = (pattern(&matrix), normal("right", matrix.ncols() * width));
-        let (masks, mask_stride) = pattern.by_row();
+        let (masks, masks_per_row) = pattern.by_row();
         let layout = SparseLayout {
             masks,
-            mask_stride,
-            masks_per_row: mask_stride,
+            masks_per_row,
             offset: 0,
             row_stride: matrix.ncols(),
             term_stride: 1,
