@@ -7,12 +7,10 @@
 use std::fmt;
 use std::ops::Range;
 
-use windlass_common::kernels::floats::AlignedFloats;
-use windlass_common::kernels::sparse::SparsityPattern;
 use windlass_common::layout::{Initializer, Variable};
 
 use super::convolution::{Convolution, flip_kernel};
-use super::dense::{Accumulate, Activation, Dense, LayerInput, mask_by_activation};
+use super::dense::{Accumulate, Activation, Dense, DenseScratch, LayerInput, mask_by_activation};
 use super::layer_hooks::ComputeProgress;
 use super::pool::{ArgMax, MaxPool};
 use super::{Batch, EvalMetrics, FlatBuffers, InputShape, LayerHooks, MicroBatch, Model, loss};
@@ -65,10 +63,7 @@ pub struct Cnn {
     feature_maps_delta: Vec<f32>,
     /// The second convolution's kernel, rotated by 180 degrees with input and output channels swapped.
     flipped_kernel: Vec<f32>,
-    /// Scratch space for transposing matrices.
-    transpose_buffer: AlignedFloats,
-    /// Scratch space for the sparsity patterns of a gradient's two factors.
-    patterns: [SparsityPattern; 2],
+    scratch: DenseScratch,
 }
 
 /// A convolution followed by max pooling.
@@ -117,8 +112,7 @@ impl Cnn {
             image: vec![0.0; first.convolution.padded_pixels()],
             feature_maps_delta: vec![0.0; second.convolution.positions() * filters[0]],
             flipped_kernel: vec![0.0; second.convolution.kernel_len()],
-            transpose_buffer: AlignedFloats::default(),
-            patterns: Default::default(),
+            scratch: DenseScratch::default(),
             stages: [first, second],
             dense: [dense1, dense2],
             feature_maps: Vec::new(),
@@ -187,18 +181,10 @@ impl Cnn {
         let [dense1, dense2] = &self.dense;
         let hidden = LayerInput::dense(&self.hidden, dense1.outputs());
         let dense2_progress = (&mut *progress, dense2.multiplications());
-        dense2.emit_gradients(
-            hooks,
-            (hidden, &self.logits[..]),
-            &mut self.patterns,
-            micro_batch,
-            dense2_progress,
-        );
+        dense2.emit_gradients(hooks, (hidden, &self.logits), &mut self.scratch, micro_batch, dense2_progress);
         self.hidden_delta.resize(self.hidden.len(), 0.0);
         let weight = hooks.values(dense2.weight(), progress.fraction())?;
-        let [_, delta_pattern] = &mut self.patterns;
-        let scratch = (&mut self.transpose_buffer, delta_pattern);
-        dense2.input_gradient(weight, &self.logits, scratch, &mut self.hidden_delta);
+        dense2.input_gradient(weight, &self.logits, &mut self.scratch, &mut self.hidden_delta);
         mask_by_activation(&mut self.hidden_delta, &self.hidden);
         progress.add(dense2.multiplications(), examples);
         let [first, second] = &mut self.stages;
@@ -206,16 +192,14 @@ impl Cnn {
         let dense1_progress = (&mut *progress, dense1.multiplications());
         dense1.emit_gradients(
             hooks,
-            (flat, &self.hidden_delta[..]),
-            &mut self.patterns,
+            (flat, &self.hidden_delta),
+            &mut self.scratch,
             micro_batch,
             dense1_progress,
         );
         self.flat_delta.resize(self.flat.len(), 0.0);
         let weight = hooks.values(dense1.weight(), progress.fraction())?;
-        let [_, delta_pattern] = &mut self.patterns;
-        let scratch = (&mut self.transpose_buffer, delta_pattern);
-        dense1.input_gradient(weight, &self.hidden_delta, scratch, &mut self.flat_delta);
+        dense1.input_gradient(weight, &self.hidden_delta, &mut self.scratch, &mut self.flat_delta);
         progress.add(dense1.multiplications(), examples);
 
         hooks.values(second.kernel(), progress.fraction())?;

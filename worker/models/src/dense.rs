@@ -95,6 +95,16 @@ pub(super) struct Dense {
     start: usize,
 }
 
+/// Scratch space for the backward pass, which the dense layers of a network share.
+#[derive(Default)]
+pub(super) struct DenseScratch {
+    /// Space for transposing matrices.
+    transposed: AlignedFloats,
+    /// The sparsity patterns of a gradient's two factors.
+    input_pattern: SparsityPattern,
+    delta_pattern: SparsityPattern,
+}
+
 impl Dense {
     pub(super) fn new(inputs: usize, outputs: usize, start: usize) -> Self {
         Self { inputs, outputs, start }
@@ -195,18 +205,17 @@ impl Dense {
     }
 
     /// Passes the weight and bias gradients to `hooks`, with the weight gradient in factored form if the
-    /// hooks accept that. `progress` advances by `multiplications` per example. `patterns` is scratch space
-    /// for the sparsity patterns of the two factors.
+    /// hooks accept that. `progress` advances by `multiplications` per example.
     pub(super) fn emit_gradients(
         &self,
         hooks: &mut dyn LayerHooks,
         (input, delta): (LayerInput<'_>, &[f32]),
-        patterns: &mut [SparsityPattern; 2],
+        scratch: &mut DenseScratch,
         micro_batch: &MicroBatch,
         (progress, multiplications): (&mut ComputeProgress, u64),
     ) {
         let layer_progress = (&mut *progress, multiplications);
-        if self.try_emit_factors(hooks, (input, delta), patterns, micro_batch, layer_progress) {
+        if self.try_emit_factors(hooks, (input, delta), scratch, micro_batch, layer_progress) {
             return;
         }
         for rows in self.row_blocks(input).rev() {
@@ -271,7 +280,7 @@ impl Dense {
         &self,
         hooks: &mut dyn LayerHooks,
         (input, delta): (LayerInput<'_>, &[f32]),
-        patterns: &mut [SparsityPattern; 2],
+        scratch: &mut DenseScratch,
         micro_batch: &MicroBatch,
         (progress, multiplications): (&mut ComputeProgress, u64),
     ) -> bool {
@@ -279,7 +288,7 @@ impl Dense {
         if micro_batch.is_partial() || !hooks.takes_product(self.weight(), examples, self.outputs) {
             return false;
         }
-        let [input_pattern, delta_pattern] = patterns;
+        let DenseScratch { input_pattern, delta_pattern, .. } = scratch;
         let left = match input {
             LayerInput::Sparse(input) => input,
             LayerInput::Dense(input) => {
@@ -317,7 +326,7 @@ impl Dense {
         &self,
         weight: &[f32],
         delta: &[f32],
-        (transposed, delta_pattern): (&mut AlignedFloats, &mut SparsityPattern),
+        DenseScratch { transposed, delta_pattern, .. }: &mut DenseScratch,
         output: &mut [f32],
     ) {
         let examples = delta.len() / self.outputs;

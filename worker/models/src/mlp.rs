@@ -11,7 +11,7 @@ use windlass_common::kernels::floats::AlignedFloats;
 use windlass_common::kernels::sparse::{SparseMatrix, SparsityPattern};
 use windlass_common::layout::{Initializer, Variable};
 
-use super::dense::{Accumulate, Activation, Dense, LayerInput, mask_by_activation, matrix};
+use super::dense::{Accumulate, Activation, Dense, DenseScratch, LayerInput, mask_by_activation, matrix};
 use super::layer_hooks::ComputeProgress;
 use super::{
     Batch, EvalMetrics, Features, FlatBuffers, InputShape, LayerHooks, MicroBatch, Model, descend, loss,
@@ -37,10 +37,7 @@ pub struct Mlp {
     outputs: Vec<AlignedFloats>,
     /// Scratch space for the gradient of a layer's outputs while the outputs are still needed.
     delta: AlignedFloats,
-    /// Scratch space for transposing matrices.
-    transpose_buffer: AlignedFloats,
-    /// Scratch space for the sparsity patterns of a gradient's two factors.
-    patterns: [SparsityPattern; 2],
+    scratch: DenseScratch,
 }
 
 /// A layer's preprocessed input for the current micro-batch, shared by the forward and backward passes.
@@ -127,8 +124,7 @@ impl Mlp {
             input_caches,
             outputs,
             delta: AlignedFloats::default(),
-            transpose_buffer: AlignedFloats::default(),
-            patterns: Default::default(),
+            scratch: DenseScratch::default(),
         }
     }
 
@@ -173,12 +169,11 @@ impl Mlp {
             let halves = if i == 0 { 2 } else { 1 };
             let multiplications = halves * layer.multiplications();
             let layer_progress = (&mut *progress, multiplications);
-            layer.emit_gradients(hooks, (input, &delta[..]), &mut self.patterns, micro_batch, layer_progress);
+            layer.emit_gradients(hooks, (input, &delta[..]), &mut self.scratch, micro_batch, layer_progress);
             let Some(values) = before.last_mut() else { break };
             self.delta.make(values.len());
-            let [_, delta_pattern] = &mut self.patterns;
             let weight = hooks.values(layer.weight(), progress.fraction())?;
-            layer.input_gradient(weight, delta, (&mut self.transpose_buffer, delta_pattern), &mut self.delta);
+            layer.input_gradient(weight, delta, &mut self.scratch, &mut self.delta);
             mask_by_activation(&mut self.delta, values);
             std::mem::swap(&mut self.delta, values);
             progress.add(layer.multiplications(), batch.len());
@@ -195,13 +190,7 @@ impl Mlp {
             if let Some(values) = before.last() {
                 self.delta.make(values.len());
                 let weight = &parameters[layer.weight()];
-                let [_, delta_pattern] = &mut self.patterns;
-                layer.input_gradient(
-                    weight,
-                    delta,
-                    (&mut self.transpose_buffer, delta_pattern),
-                    &mut self.delta,
-                );
+                layer.input_gradient(weight, delta, &mut self.scratch, &mut self.delta);
                 mask_by_activation(&mut self.delta, values);
             }
             let features = layer_features(&batch, before, layer);
