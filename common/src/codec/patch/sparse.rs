@@ -55,9 +55,7 @@ impl SparsePatch {
     pub(super) fn check(self, bytes: &[u8], values: usize) -> Result<(), CodecError> {
         self.blocks(bytes, values).try_for_each(|(start, bytes)| {
             let block_len = (values - start).min(BLOCK);
-            read_index_mask(bytes, self.selected_count(block_len), block_len)
-                .map(|_| ())
-                .map_err(|error| error.into_codec_error(start))
+            read_index_mask(bytes, self.selected_count(block_len), start, block_len).map(|_| ())
         })
     }
 
@@ -66,8 +64,7 @@ impl SparsePatch {
             let end = slice.len().min(start + BLOCK);
             let block = &mut slice[start..end];
             let selected_count = self.selected_count(block.len());
-            let mut index_mask = read_index_mask(bytes, selected_count, block.len())
-                .map_err(|error| error.into_codec_error(start))?;
+            let mut index_mask = read_index_mask(bytes, selected_count, start, block.len())?;
             for value in bytes[index_bytes(selected_count)..].as_chunks().0 {
                 block[index_mask.trailing_zeros() as usize] = f32::from_le_bytes(*value);
                 index_mask &= index_mask - 1;
@@ -97,54 +94,34 @@ pub(super) fn block_bytes(selected_count: usize) -> usize {
     index_bytes(selected_count) + size_of::<f32>() * selected_count
 }
 
-/// An error in the encoded indices of a block.
-enum BlockIndexError {
-    /// An index is not greater than the previous one.
-    NotAscending,
-    /// An index is beyond the block.
-    OutOfRange { block_len: usize },
-    /// The mask has the wrong number of bits set.
-    CountMismatch { found: u32, block_len: usize },
-}
-
-impl BlockIndexError {
-    fn into_codec_error(self, start: usize) -> CodecError {
-        match self {
-            Self::NotAscending => CodecError::UnsortedIndices { start },
-            Self::OutOfRange { block_len } => {
-                CodecError::IndexOutOfRange { number: start as u64, values: start + block_len }
-            }
-            Self::CountMismatch { found, block_len } => {
-                CodecError::InvalidCount { found: found.into(), values: block_len }
-            }
-        }
-    }
-}
-
-/// Reads and validates the selected indices of a block of `block_len` elements, and returns them as a bit
-/// mask.
-fn read_index_mask(bytes: &[u8], selected_count: usize, block_len: usize) -> Result<u64, BlockIndexError> {
+/// Reads and validates the selected indices of the block of `block_len` elements at `start`, and returns
+/// them as a bit mask.
+fn read_index_mask(
+    bytes: &[u8],
+    selected_count: usize,
+    start: usize,
+    block_len: usize,
+) -> Result<u64, CodecError> {
+    let out_of_range = || CodecError::IndexOutOfRange { number: start as u64, values: start + block_len };
     let mut index_mask = 0_u64;
     if selected_count < MASK_BYTES {
         for &index in &bytes[..selected_count] {
             if usize::from(index) >= block_len {
-                return Err(BlockIndexError::OutOfRange { block_len });
+                return Err(out_of_range());
             }
             if index_mask >> index != 0 {
-                return Err(BlockIndexError::NotAscending);
+                return Err(CodecError::UnsortedIndices { start });
             }
             index_mask |= 1 << index;
         }
         return Ok(index_mask);
     }
-    let (mask, _) =
-        bytes.split_first_chunk().ok_or(BlockIndexError::CountMismatch { found: 0, block_len })?;
-    index_mask = u64::from_le_bytes(*mask);
+    index_mask = bytes.first_chunk().map_or(0, |mask| u64::from_le_bytes(*mask));
     if index_mask.count_ones() as usize != selected_count {
-        return Err(BlockIndexError::CountMismatch { found: index_mask.count_ones(), block_len });
+        return Err(CodecError::InvalidCount { found: index_mask.count_ones().into(), values: block_len });
     }
     match BLOCK - index_mask.leading_zeros() as usize > block_len {
-        true => Err(BlockIndexError::OutOfRange { block_len }),
+        true => Err(out_of_range()),
         false => Ok(index_mask),
     }
 }
