@@ -2,7 +2,7 @@
 
 use multiversion::multiversion;
 
-use super::error::CodecError;
+use super::error::{CodecError, check_length};
 use super::words;
 
 /// The encoded size of one element, in bytes.
@@ -68,7 +68,7 @@ fn compute_residual(values: &[f32], words: &[[u8; BYTES]], residual: &mut [f32])
 /// # Errors
 /// If `bytes` has the wrong length.
 pub fn check(bytes: &[u8], values: usize) -> Result<(), CodecError> {
-    words::check::<BYTES>("bf16", bytes, values)
+    check_length("bf16", bytes, values, values as u64 * BYTES as u64)
 }
 
 /// Decodes all elements into `out`.

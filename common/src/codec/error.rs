@@ -32,3 +32,16 @@ pub enum CodecError {
     #[error("{found} extra bytes follow the last index")]
     TrailingBytes { found: usize },
 }
+
+/// Checks that `bytes` has the length `expected`, which `codec` needs for `values` elements.
+pub(super) fn check_length(
+    codec: &'static str,
+    bytes: &[u8],
+    values: usize,
+    expected: u64,
+) -> Result<(), CodecError> {
+    match bytes.len() {
+        found if found as u64 == expected => Ok(()),
+        found => Err(CodecError::LengthMismatch { codec, values, expected, found }),
+    }
+}

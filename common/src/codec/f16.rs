@@ -6,7 +6,7 @@
 
 use half::slice::HalfFloatSliceExt;
 
-use super::error::CodecError;
+use super::error::{CodecError, check_length};
 use super::words;
 
 /// The encoded size of one element, in bytes.
@@ -58,7 +58,7 @@ fn encode_chunks(values: &[f32], out: &mut [[u8; BYTES]], mut on_chunk: impl FnM
 /// # Errors
 /// If `bytes` has the wrong length.
 pub fn check(bytes: &[u8], values: usize) -> Result<(), CodecError> {
-    words::check::<BYTES>("f16", bytes, values)
+    check_length("f16", bytes, values, values as u64 * BYTES as u64)
 }
 
 /// Decodes all elements into `out`.

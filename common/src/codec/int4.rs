@@ -12,8 +12,8 @@
 
 use multiversion::multiversion;
 
-use super::error::CodecError;
-use super::{NON_FINITE_SCALE, ROUNDING_BIAS, is_valid_scale};
+use super::error::{CodecError, check_length};
+use super::{NON_FINITE_SCALE, ROUNDING_BIAS, check_scales};
 
 /// The number of elements that share one quantization scale.
 const BLOCK: usize = 64;
@@ -88,17 +88,9 @@ fn block_scale(values: &[f32]) -> f32 {
 /// # Errors
 /// If `bytes` has the wrong length, or contains a scale or code that [`encode`] never produces.
 pub(super) fn check(bytes: &[u8], values: usize) -> Result<(), CodecError> {
-    let (found, expected) = (bytes.len(), self::encoded_bytes(values as u64));
-    if found as u64 != expected {
-        return Err(CodecError::LengthMismatch { codec: "int4", values, expected, found });
-    }
+    check_length("int4", bytes, values, encoded_bytes(values as u64))?;
     let (scales, codes) = bytes.split_at(scale_bytes(values));
-    let scales = scales.as_chunks().0.iter().map(|scale| f32::from_le_bytes(*scale)).enumerate();
-    for (index, scale) in scales {
-        if !is_valid_scale(scale, SCALE_MAX) {
-            return Err(CodecError::InvalidScale { index, bits: scale.to_bits() });
-        }
-    }
+    check_scales(scales.as_chunks().0, SCALE_MAX)?;
     let is_invalid = |code: u8| code & 0xf == 8 || code >> 4 == 8;
     let has_nonzero_padding = !values.is_multiple_of(2) && codes.last().is_some_and(|code| code >> 4 != 0);
     match codes.iter().position(|&code| is_invalid(code)) {

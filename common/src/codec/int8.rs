@@ -18,8 +18,8 @@ use std::slice::from_mut;
 use multiversion::multiversion;
 
 use super::dither::{BLOCK, Dither};
-use super::error::CodecError;
-use super::{NON_FINITE_SCALE, ROUNDING_BIAS, is_valid_scale};
+use super::error::{CodecError, check_length};
+use super::{NON_FINITE_SCALE, ROUNDING_BIAS, check_scales, is_valid_scale};
 
 /// The largest allowed scale. Multiplying the next larger f32 by 127 overflows to infinity.
 const SCALE_MAX: f32 = f32::from_bits(0x7c01_0203);
@@ -247,18 +247,11 @@ fn round_stochastic(block: &Block, inverse: f32, dither: &Block) -> Block {
 /// # Errors
 /// If `bytes` has the wrong length, or contains a scale or code that [`encode`] never produces.
 pub fn check(bytes: &[u8], values: usize) -> Result<(), CodecError> {
-    let (found, expected) = (bytes.len(), self::encoded_bytes(values as u64));
-    if found as u64 != expected {
-        return Err(CodecError::LengthMismatch { codec: "int8", values, expected, found });
-    }
+    check_length("int8", bytes, values, encoded_bytes(values as u64))?;
     let (scales, codes) = bytes.split_at(scale_bytes(values));
     let scales = scales.as_chunks().0;
     if !are_valid_scales(scales) {
-        let mut invalid = scales.iter().map(|scale| f32::from_le_bytes(*scale)).enumerate();
-        let invalid = invalid.find(|(_, scale)| !is_valid_scale(*scale, SCALE_MAX));
-        return Err(invalid
-            .map(|(index, scale)| CodecError::InvalidScale { index, bits: scale.to_bits() })
-            .expect("at least one scale is invalid"));
+        check_scales(scales, SCALE_MAX)?;
     }
     if has_invalid_code(codes) {
         let index = codes.iter().position(|&code| code == 0x80).unwrap_or_default();

@@ -275,6 +275,14 @@ fn is_valid_scale(scale: f32, max: f32) -> bool {
     (scale.to_bits() <= max.to_bits()) | (scale.to_bits() == NON_FINITE_SCALE.to_bits())
 }
 
+/// Reports the first of the encoded scales that is not valid.
+fn check_scales(scales: &[[u8; 4]], max: f32) -> Result<(), CodecError> {
+    match scales.iter().position(|&scale| !is_valid_scale(f32::from_le_bytes(scale), max)) {
+        Some(index) => Err(CodecError::InvalidScale { index, bits: u32::from_le_bytes(scales[index]) }),
+        None => Ok(()),
+    }
+}
+
 /// Returns a bit mask in which bit i is set if element i satisfies `predicate`.
 #[inline]
 fn mask<T: Copy>(group: &[T; 64], predicate: impl Fn(T) -> bool) -> u64 {

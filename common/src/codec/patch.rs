@@ -12,7 +12,7 @@
 mod quantized;
 mod sparse;
 
-use super::error::CodecError;
+use super::error::{CodecError, check_length};
 use super::kind::Codec;
 use super::plain;
 use sparse::SparsePatch;
@@ -78,15 +78,7 @@ impl Patch {
     /// # Errors
     /// Describes why the patch is invalid.
     pub fn check(self, bytes: &[u8], values: usize) -> Result<(), CodecError> {
-        let expected = self.bytes(values as u64);
-        if bytes.len() as u64 != expected {
-            return Err(CodecError::LengthMismatch {
-                codec: "a patch",
-                values,
-                expected,
-                found: bytes.len(),
-            });
-        }
+        check_length("a patch", bytes, values, self.bytes(values as u64))?;
         match self.0 {
             PatchKind::Sparse(sparse) => sparse.check(bytes, values),
             PatchKind::Quantized => quantized::check(bytes, values),

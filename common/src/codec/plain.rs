@@ -1,6 +1,6 @@
 //! Encodes elements without compression, as little-endian IEEE 754 binary32.
 
-use super::error::CodecError;
+use super::error::{CodecError, check_length};
 use super::words;
 
 /// The size of one encoded element, in bytes.
@@ -23,7 +23,7 @@ pub(super) fn write(values: &[f32], words: &mut [[u8; BYTES]]) {
 /// # Errors
 /// Fails if `bytes` has the wrong length.
 pub fn check(bytes: &[u8], len: usize) -> Result<(), CodecError> {
-    words::check::<BYTES>("f32", bytes, len)
+    check_length("f32", bytes, len, len as u64 * BYTES as u64)
 }
 
 /// Decodes all elements into `out`.

@@ -13,8 +13,8 @@
 
 use multiversion::multiversion;
 
-use super::error::CodecError;
-use super::{NON_FINITE_SCALE, is_valid_scale};
+use super::error::{CodecError, check_length};
+use super::{NON_FINITE_SCALE, check_scales};
 
 /// Returns the encoded size of `values` elements, in bytes.
 pub fn bytes(values: u64) -> u64 {
@@ -76,14 +76,9 @@ pub fn encode_with_residual(values: &[f32], scale: f32, residual: &mut [f32], ou
 /// Fails if the length is wrong, the scale is one that [`encode`] never writes, or the padding in the last
 /// byte is not zero.
 pub fn check(bytes: &[u8], values: usize) -> Result<(), CodecError> {
-    let (found, expected) = (bytes.len(), self::bytes(values as u64));
-    let invalid = || CodecError::LengthMismatch { codec: "sign", values, expected, found };
-    let (scale, signs) =
-        bytes.split_first_chunk().filter(|_| found as u64 == expected).ok_or_else(invalid)?;
-    let scale = f32::from_le_bytes(*scale);
-    if !is_valid_scale(scale, f32::MAX) {
-        return Err(CodecError::InvalidScale { index: 0, bits: scale.to_bits() });
-    }
+    check_length("sign", bytes, values, self::bytes(values as u64))?;
+    let (scale, signs) = bytes.split_first_chunk().expect("the length has been checked");
+    check_scales(&[*scale], f32::MAX)?;
     let used = values % 8;
     match signs.last() {
         Some(last) if used > 0 && last >> used != 0 => Err(CodecError::NonZeroPadding),
