@@ -25,13 +25,20 @@ impl Codec {
     /// Whether the codec is stateless, as [`encode_alone`](Self::encode_alone) requires. A stateless codec
     /// depends neither on random numbers nor on other parts of the variable.
     pub fn is_stateless(self) -> bool {
+        self.prepare_stateless().is_some()
+    }
+
+    fn prepare_stateless(self) -> Option<PreparedCodec> {
         match self {
-            Self::F32 | Self::Bf16 | Self::F16 | Self::Int8 { rounding: Rounding::Nearest } => true,
+            Self::F32 => Some(PreparedCodec::F32),
+            Self::Bf16 => Some(PreparedCodec::Bf16),
+            Self::F16 => Some(PreparedCodec::F16),
+            Self::Int8 { rounding: Rounding::Nearest } => Some(PreparedCodec::Int8 { dither: None }),
             Self::Int8 { rounding: Rounding::Stochastic }
             | Self::TopK { .. }
             | Self::Sign
             | Self::Factors
-            | Self::Int4 => false,
+            | Self::Int4 => None,
         }
     }
 
@@ -57,19 +64,7 @@ impl Codec {
             self.fixed_bytes(slice_len as u64),
             "wrong buffer size for {slice_len} elements in {self}"
         );
-        let prepared = match self {
-            Self::F32 => PreparedCodec::F32,
-            Self::Bf16 => PreparedCodec::Bf16,
-            Self::F16 => PreparedCodec::F16,
-            Self::Int8 { rounding: Rounding::Nearest } => PreparedCodec::Int8 { dither: None },
-            Self::Int8 { rounding: Rounding::Stochastic }
-            | Self::TopK { .. }
-            | Self::Sign
-            | Self::Factors
-            | Self::Int4 => {
-                unreachable!("{STATELESS_CODEC_REQUIRED}")
-            }
-        };
+        let prepared = self.prepare_stateless().expect(STATELESS_CODEC_REQUIRED);
         prepared.encode_part((0, slice_len), offset, values, None, out);
     }
 
