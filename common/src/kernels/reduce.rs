@@ -76,13 +76,19 @@ where
     I::IntoIter: Clone,
 {
     let contributions = contributions.into_iter();
-    let total = check(contributions.clone(), mean.len())?;
+    check_lengths(contributions.clone().map(|c| c.values), mean.len())?;
+    // In u128 the sum of 2^64 counts cannot overflow, whatever a peer claims.
+    let total = match contributions.clone().map(|c| u128::from(c.count)).reduce(|sum, count| sum + count) {
+        None => return Err(ReduceError::Empty),
+        Some(0) => return Err(ReduceError::NoExamples),
+        Some(total) => total as f32,
+    };
     let mut rest = contributions.clone();
     if let (Some(only), None) = (rest.next(), rest.next()) {
         mean.copy_from_slice(only.values);
         return Ok(());
     }
-    combine(contributions.map(|c| ScaledTerm { values: c.values, factor: c.count as f32 }), total, mean);
+    combine(contributions.map(|c| (c.values, c.count as f32)), total, mean);
     Ok(())
 }
 
@@ -98,7 +104,7 @@ pub fn accumulate(sum: &mut [f32], factor: f32, terms: &[(&[f32], f32)], divisor
             sum.iter_mut().for_each(|element| *element *= factor);
         }
         for (index, &(elements, factor)) in terms.iter().enumerate() {
-            let term = ScaledTerm { values: &elements[range.clone()], factor };
+            let term = (&elements[range.clone()], factor);
             add_group(sum, &[term], false, divisor.filter(|_| index + 1 == terms.len()));
         }
         if let (Some(divisor), []) = (divisor, terms) {
@@ -107,40 +113,23 @@ pub fn accumulate(sum: &mut [f32], factor: f32, terms: &[(&[f32], f32)], divisor
     }
 }
 
-/// Validates the contributions, and returns the sum of their counts.
-fn check<'a>(
-    contributions: impl Iterator<Item = Contribution<'a>>,
-    expected: usize,
-) -> Result<f32, ReduceError> {
-    let mut total = None;
-    for (index, contribution) in contributions.enumerate() {
-        let found = contribution.values.len();
-        if found != expected {
-            return Err(ReduceError::Length { index, found, expected });
-        }
-        // In u128 the sum of 2^64 counts cannot overflow, whatever a peer claims.
-        total = Some(total.unwrap_or(0_u128) + u128::from(contribution.count));
-    }
-    match total {
-        None => Err(ReduceError::Empty),
-        Some(0) => Err(ReduceError::NoExamples),
-        Some(total) => Ok(total as f32),
+/// Checks that every contribution has `expected` elements.
+fn check_lengths<'a>(values: impl Iterator<Item = &'a [f32]>, expected: usize) -> Result<(), ReduceError> {
+    match values.map(<[f32]>::len).enumerate().find(|&(_, found)| found != expected) {
+        Some((index, found)) => Err(ReduceError::Length { index, found, expected }),
+        None => Ok(()),
     }
 }
 
 /// One term of a weighted sum: a buffer and the factor that multiplies it.
-#[derive(Clone, Copy, Default)]
-struct ScaledTerm<'a> {
-    values: &'a [f32],
-    factor: f32,
-}
+type ScaledTerm<'a> = (&'a [f32], f32);
 
 /// Sums the terms elementwise in the given order, and divides by `divisor`. Every term must be as long as
 /// `mean`.
 fn combine<'a>(terms: impl Iterator<Item = ScaledTerm<'a>> + Clone, divisor: f32, mean: &mut [f32]) {
     for (block, sum) in mean.chunks_mut(BLOCK).enumerate() {
         let range = block * BLOCK..block * BLOCK + sum.len();
-        let mut rest = terms.clone().map(|t| ScaledTerm { values: &t.values[range.clone()], ..t }).peekable();
+        let mut rest = terms.clone().map(|(values, factor)| (&values[range.clone()], factor)).peekable();
         let mut is_first_group = true;
         while rest.peek().is_some() {
             let (mut group, mut len) = ([ScaledTerm::default(); GROUP], 0);
@@ -158,29 +147,20 @@ fn combine<'a>(terms: impl Iterator<Item = ScaledTerm<'a>> + Clone, divisor: f32
 #[multiversion(targets("x86_64+avx2"))]
 fn add_group(sum: &mut [f32], group: &[ScaledTerm<'_>], is_first_group: bool, divisor: Option<f32>) {
     match *group {
-        [ScaledTerm { values: a, factor: fa }] => {
+        [(a, fa)] => {
             let terms = a.iter();
             add_group_with(sum, terms, |a| fa * a, |sum, _| sum, is_first_group, divisor);
         }
-        [ScaledTerm { values: a, factor: fa }, ScaledTerm { values: b, factor: fb }] => {
+        [(a, fa), (b, fb)] => {
             let terms = a.iter().zip(b);
             add_group_with(sum, terms, |(a, _)| fa * a, |sum, (_, b)| sum + fb * b, is_first_group, divisor);
         }
-        [
-            ScaledTerm { values: a, factor: fa },
-            ScaledTerm { values: b, factor: fb },
-            ScaledTerm { values: c, factor: fc },
-        ] => {
+        [(a, fa), (b, fb), (c, fc)] => {
             let terms = a.iter().zip(b).zip(c);
             let rest = |sum, ((_, b), c): ((&f32, &f32), &f32)| (sum + fb * b) + fc * c;
             add_group_with(sum, terms, |((a, _), _)| fa * a, rest, is_first_group, divisor);
         }
-        [
-            ScaledTerm { values: a, factor: fa },
-            ScaledTerm { values: b, factor: fb },
-            ScaledTerm { values: c, factor: fc },
-            ScaledTerm { values: d, factor: fd },
-        ] => {
+        [(a, fa), (b, fb), (c, fc), (d, fd)] => {
             let terms = a.iter().zip(b).zip(c).zip(d);
             let rest =
                 |sum, (((_, b), c), d): (((&f32, &f32), &f32), &f32)| ((sum + fb * b) + fc * c) + fd * d;

@@ -14,7 +14,7 @@
 //! the sum of a buffer of K deltas is divided by K instead of by the sum of the scales. A buffer of stale
 //! deltas therefore moves the model less.
 
-use super::{ReduceError, ScaledTerm, combine};
+use super::{ReduceError, check_lengths, combine};
 
 /// The contribution of one worker or client to a scaled mean.
 #[derive(Clone, Copy, Debug)]
@@ -41,12 +41,7 @@ where
     I::IntoIter: Clone,
 {
     let contributions = contributions.into_iter();
-    let expected = mean.len();
-    if let Some((index, found)) =
-        contributions.clone().map(|x| x.values.len()).enumerate().find(|&(_, found)| found != expected)
-    {
-        return Err(ReduceError::Length { index, found, expected });
-    }
+    check_lengths(contributions.clone().map(|x| x.values), mean.len())?;
     let mut rest = contributions.clone();
     let first = rest.next().ok_or(ReduceError::Empty)?;
     if !(divisor > 0.0 && divisor.is_finite()) {
@@ -56,7 +51,7 @@ where
         mean.copy_from_slice(first.values);
         return Ok(());
     }
-    combine(contributions.map(|x| ScaledTerm { values: x.values, factor: x.scale }), divisor, mean);
+    combine(contributions.map(|x| (x.values, x.scale)), divisor, mean);
     Ok(())
 }
 
