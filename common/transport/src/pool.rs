@@ -6,10 +6,11 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::{Deref, DerefMut};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread::{self, ThreadId};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use windlass_common::kernels::floats::AlignedFloats;
 
 /// The granularity of buffer sizes, in floats. Slices of variables also start at multiples of this number.
@@ -73,7 +74,7 @@ impl Pool {
     /// a new buffer is zeroed.
     pub fn take(&self, len: usize) -> PooledFloats {
         let class = size_class(len);
-        let reused = self.inner.lock().take(class);
+        let reused = self.inner.free_lists.lock().take(class);
         let buffer = reused.unwrap_or_else(|| AlignedFloats::zeros(class));
         PooledFloats { buffer, len, pool: Arc::clone(&self.inner) }
     }
@@ -81,7 +82,7 @@ impl Pool {
     /// Frees the buffers that have not been needed since the last call.
     pub fn release_idle(&self) {
         let mut freed = Vec::new();
-        let mut free_lists = self.inner.lock();
+        let mut free_lists = self.inner.free_lists.lock();
         let mut bytes = 0;
         for free_list in free_lists.buffers.values_mut() {
             freed.extend(
@@ -101,14 +102,7 @@ impl Pool {
 
     /// The current total size of the unused buffers, in bytes.
     pub fn retained_bytes(&self) -> usize {
-        self.inner.lock().bytes
-    }
-}
-
-impl PoolInner {
-    fn lock(&self) -> MutexGuard<'_, FreeLists> {
-        // Nothing panics while the lock is held, and after a panic the pool would still be valid.
-        self.free_lists.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.free_lists.lock().bytes
     }
 }
 
@@ -174,7 +168,7 @@ impl Drop for PooledFloats {
     fn drop(&mut self) {
         let buffer = std::mem::take(&mut self.buffer);
         let bytes = bytes_in(&buffer);
-        let mut free_lists = self.pool.lock();
+        let mut free_lists = self.pool.free_lists.lock();
         if free_lists.bytes + bytes <= self.pool.retained_bytes_max {
             free_lists.bytes += bytes;
             free_lists

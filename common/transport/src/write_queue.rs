@@ -8,9 +8,11 @@
 
 use std::future::{Future, poll_fn};
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
+
+use parking_lot::Mutex;
 
 /// The writers of one connection that wait for credit, in the order in which they get it.
 #[derive(Debug, Default)]
@@ -30,7 +32,7 @@ struct Writer {
 impl Wake for Writer {
     fn wake(self: Arc<Self>) {
         self.is_ready.store(true, Ordering::SeqCst);
-        lock(&self.task).wake_by_ref();
+        self.task.lock().wake_by_ref();
     }
 }
 
@@ -41,20 +43,20 @@ impl WriteQueue {
         poll_fn(|context| {
             // Most writes succeed at once, and never enter the queue.
             if slot.is_none()
-                && lock(&self.0).is_empty()
+                && self.0.lock().is_empty()
                 && let Poll::Ready(written) = write.as_mut().poll(context)
             {
                 return Poll::Ready(written);
             }
             let slot = slot.get_or_insert_with(|| self.enqueue(is_urgent));
-            lock(&slot.writer.task).clone_from(context.waker());
+            slot.writer.task.lock().clone_from(context.waker());
             if !slot.take_turn() {
                 return Poll::Pending;
             }
             let waker = Waker::from(Arc::clone(&slot.writer));
             let polled = write.as_mut().poll(&mut Context::from_waker(&waker));
             if polled.is_pending() {
-                wake_next(&lock(&self.0));
+                wake_next(&self.0.lock());
             }
             polled
         })
@@ -64,7 +66,7 @@ impl WriteQueue {
     fn enqueue(&self, is_urgent: bool) -> QueueSlot<'_> {
         let writer =
             Arc::new(Writer { is_urgent, is_ready: true.into(), task: Waker::noop().clone().into() });
-        let mut queue = lock(&self.0);
+        let mut queue = self.0.lock();
         let index = queue.partition_point(|ahead| ahead.is_urgent || !is_urgent);
         queue.insert(index, Arc::clone(&writer));
         QueueSlot { queue: self, writer }
@@ -80,7 +82,7 @@ struct QueueSlot<'a> {
 impl QueueSlot<'_> {
     /// Returns whether this is the first ready writer in the queue, and if so, clears its ready flag.
     fn take_turn(&self) -> bool {
-        let queue = lock(&self.queue.0);
+        let queue = self.queue.0.lock();
         first_ready(&queue).is_some_and(|first| Arc::ptr_eq(first, &self.writer))
             && self.writer.is_ready.swap(false, Ordering::SeqCst)
     }
@@ -88,7 +90,7 @@ impl QueueSlot<'_> {
 
 impl Drop for QueueSlot<'_> {
     fn drop(&mut self) {
-        let mut queue = lock(&self.queue.0);
+        let mut queue = self.queue.0.lock();
         queue.retain(|writer| !Arc::ptr_eq(writer, &self.writer));
         wake_next(&queue);
     }
@@ -100,10 +102,6 @@ fn first_ready(queue: &[Arc<Writer>]) -> Option<&Arc<Writer>> {
 
 fn wake_next(queue: &[Arc<Writer>]) {
     if let Some(next) = first_ready(queue) {
-        lock(&next.task).wake_by_ref();
+        next.task.lock().wake_by_ref();
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

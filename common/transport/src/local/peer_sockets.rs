@@ -15,9 +15,10 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quinn::{EndpointConfig, ServerConfig, TokioRuntime};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -125,21 +126,21 @@ impl PeerSockets {
 
     /// The number of connections on all peer sockets.
     pub(crate) fn connections(&self) -> usize {
-        self.lock().iter().map(|socket| socket.endpoint.open_connections()).sum()
+        self.open.lock().iter().map(|socket| socket.endpoint.open_connections()).sum()
     }
 
     /// Records that a peer has a connection on the main socket, so that it never gets a dedicated socket.
     pub(crate) fn pin_to_main_socket(&self, peer: SocketAddr) {
-        self.main_socket_peers.lock().unwrap_or_else(PoisonError::into_inner).insert(canonical(peer));
+        self.main_socket_peers.lock().insert(canonical(peer));
     }
 
     /// Opens a socket for a peer, unless it already has one. The caller must then send the peer a Retry
     /// packet. Returns false if the peer cannot have a dedicated socket.
     pub(crate) fn open(self: &Arc<Self>, peer: SocketAddr, own: SocketAddr, kind: PeerKind) -> bool {
-        if self.main_socket_peers.lock().unwrap_or_else(PoisonError::into_inner).contains(&canonical(peer)) {
+        if self.main_socket_peers.lock().contains(&canonical(peer)) {
             return false;
         }
-        let mut open = self.lock();
+        let mut open = self.open.lock();
         let limit = match kind {
             PeerKind::Local => self.limit.load(Ordering::Relaxed),
             PeerKind::Lane => LANE_SOCKETS_MAX,
@@ -167,11 +168,7 @@ impl PeerSockets {
     /// close and wait for.
     pub(crate) fn close(&self) -> Vec<quinn::Endpoint> {
         self.set_limit(0);
-        self.lock().iter().map(|socket| socket.endpoint.clone()).collect()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Vec<PeerSocket>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+        self.open.lock().iter().map(|socket| socket.endpoint.clone()).collect()
     }
 }
 
@@ -244,7 +241,7 @@ async fn serve(
         }
     }
     let Some(sockets) = sockets.upgrade() else { return };
-    let mut open = sockets.lock();
+    let mut open = sockets.open.lock();
     // The socket stays open as long as any handle to one of its closed connections exists, so it is
     // disconnected to keep it from receiving the peer's packets when the peer reconnects. This is skipped
     // during shutdown, when connections are still open and the peer must first be notified that they are
