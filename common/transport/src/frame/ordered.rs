@@ -10,43 +10,11 @@ use super::records::{RECORD_BYTES, Record};
 use crate::lanes::{LaneReader, Lanes};
 use crate::shared_memory::{PageReader, WindowSlot};
 
-/// A stream whose bytes are read in order.
+/// A stream whose bytes are read in order. References to shared memory and lanes are replaced with the bytes that they
+/// point to.
 #[derive(Debug)]
 pub(crate) struct OrderedStream {
     chunks: QuicChunks,
-    /// The decoder that replaces references to shared memory and lanes with the bytes that they point to.
-    records: RecordReader,
-}
-
-impl OrderedStream {
-    pub(crate) fn new(
-        stream: quinn::RecvStream,
-        is_local: bool,
-        window: &WindowSlot,
-        lanes: &Arc<Lanes>,
-    ) -> Self {
-        let records =
-            RecordReader::new(PageReader::new(window, stream.id()), LaneReader::new(lanes, stream.id()));
-        Self { chunks: QuicChunks::new(stream, is_local), records }
-    }
-
-    /// Returns the next bytes, or an empty buffer at the end of the stream. This method is cancel safe.
-    pub(super) async fn next(&mut self) -> Result<Bytes, FrameError> {
-        loop {
-            if let Some(bytes) = self.records.pop().await? {
-                return Ok(bytes);
-            }
-            match self.chunks.next().await? {
-                end if end.is_empty() => return Ok(end),
-                bytes => self.records.push(bytes),
-            }
-        }
-    }
-}
-
-/// Decodes the records of a stream back into the chunks that were sent.
-#[derive(Debug)]
-struct RecordReader {
     pages: PageReader,
     lanes: LaneReader,
     /// Whether the stream consists of records, once its first byte has arrived.
@@ -59,10 +27,30 @@ struct RecordReader {
     inline_bytes: usize,
 }
 
-impl RecordReader {
-    fn new(pages: PageReader, lanes: LaneReader) -> Self {
+impl OrderedStream {
+    pub(crate) fn new(
+        stream: quinn::RecvStream,
+        is_local: bool,
+        window: &WindowSlot,
+        lanes: &Arc<Lanes>,
+    ) -> Self {
+        let (pages, lanes) = (PageReader::new(window, stream.id()), LaneReader::new(lanes, stream.id()));
         let (has_records, input, record, inline_bytes) = Default::default();
-        Self { pages, lanes, has_records, input, record, inline_bytes }
+        let chunks = QuicChunks::new(stream, is_local);
+        Self { chunks, pages, lanes, has_records, input, record, inline_bytes }
+    }
+
+    /// Returns the next bytes, or an empty buffer at the end of the stream. This method is cancel safe.
+    pub(super) async fn next(&mut self) -> Result<Bytes, FrameError> {
+        loop {
+            if let Some(bytes) = self.pop().await? {
+                return Ok(bytes);
+            }
+            match self.chunks.next().await? {
+                end if end.is_empty() => return Ok(end),
+                bytes => self.push(bytes),
+            }
+        }
     }
 
     /// Supplies the next bytes of the stream. Call this only after [`pop`](Self::pop) has returned `None`.
