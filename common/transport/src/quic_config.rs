@@ -89,7 +89,7 @@ fn bind_endpoint(
 ) -> Result<(quinn::Endpoint, Limits), TransportError> {
     let (socket, limits) = bind_socket(address, limits)?;
     let (config, server) = (endpoint_config(&limits)?, server_config(identity, &limits, PathKind::Local)?);
-    let socket = one_datagram::wrap_socket(&*runtime()?, socket)
+    let socket = one_datagram::wrap_socket(&*runtime()?, socket, None)
         .map_err(|source| TransportError::Bind { address, source })?;
     Ok((assemble(socket, config, server, identity, &limits)?, limits))
 }

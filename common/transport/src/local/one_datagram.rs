@@ -45,38 +45,26 @@ struct UnbatchedSocket {
     should_yield: AtomicBool,
 }
 
-impl UnbatchedSocket {
-    fn new(socket: Arc<dyn AsyncUdpSocket>, peer: Option<SocketAddr>) -> Arc<Self> {
-        Arc::new(Self {
-            socket,
-            peer,
-            small_reads: SMALL_READS_MAX.into(),
-            should_yield: AtomicBool::new(false),
-        })
-    }
-}
-
 /// Wraps the socket of an endpoint that has few peers. The task that drives the socket yields after each
 /// large datagram.
 ///
-/// # Errors
-/// If the OS rejects the socket options that quinn needs.
-pub(crate) fn wrap_socket(runtime: &dyn Runtime, socket: UdpSocket) -> io::Result<Arc<dyn AsyncUdpSocket>> {
-    Ok(UnbatchedSocket::new(runtime.wrap_udp_socket(socket)?, None))
-}
-
-/// Like `wrap_socket`, for a socket that is connected to `peer`. The kernel may still deliver packets that
-/// other peers sent just before the socket was connected. These are dropped, because the endpoint does not
-/// know their connections and would reset them.
+/// If the socket is connected to a `peer`, the kernel may still deliver packets that other peers sent just before
+/// the socket was connected. These are dropped, because the endpoint does not know their connections and would
+/// reset them.
 ///
 /// # Errors
 /// If the OS rejects the socket options that quinn needs.
-pub(crate) fn wrap_peer_socket(
+pub(crate) fn wrap_socket(
     runtime: &dyn Runtime,
     socket: UdpSocket,
-    peer: SocketAddr,
+    peer: Option<SocketAddr>,
 ) -> io::Result<Arc<dyn AsyncUdpSocket>> {
-    Ok(UnbatchedSocket::new(runtime.wrap_udp_socket(socket)?, Some(canonical(peer))))
+    Ok(Arc::new(UnbatchedSocket {
+        socket: runtime.wrap_udp_socket(socket)?,
+        peer: peer.map(canonical),
+        small_reads: SMALL_READS_MAX.into(),
+        should_yield: AtomicBool::new(false),
+    }))
 }
 
 /// Moves a buffer that the kernel can copy into quickly to the front, if there is one. Allocators start large
@@ -175,7 +163,7 @@ mod tests {
         let [own, peer] = [0, 1].map(|_| UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap());
         let place = own.local_addr().unwrap();
         own.set_nonblocking(true).unwrap();
-        let socket = wrap_socket(&TokioRuntime, own).unwrap();
+        let socket = wrap_socket(&TokioRuntime, own, None).unwrap();
         let send = |len, count| {
             (0..count).for_each(|i| assert_eq!(peer.send_to(&vec![i; len], place).unwrap(), len))
         };
@@ -232,7 +220,7 @@ mod tests {
         let place = own.local_addr().unwrap();
         own.set_nonblocking(true).unwrap();
         // The socket is unconnected, as a peer socket briefly is while it is being created.
-        let socket = wrap_peer_socket(&TokioRuntime, own, peer.local_addr().unwrap()).unwrap();
+        let socket = wrap_socket(&TokioRuntime, own, Some(peer.local_addr().unwrap())).unwrap();
         for (sender, bytes) in [(&peer, "one"), (&stranger, "lies"), (&peer, "two"), (&stranger, "more lies")]
         {
             sender.send_to(bytes.as_bytes(), place).unwrap();

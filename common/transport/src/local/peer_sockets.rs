@@ -186,7 +186,7 @@ impl PeerSocketConfig {
         let (server, sockets) = (self.server.clone(), Arc::downgrade(sockets));
         let (endpoint, thread) = RuntimeThread::start("peer socket", move || async move {
             let runtime = Arc::new(TokioRuntime);
-            let socket = one_datagram::wrap_peer_socket(&*runtime, socket, peer)?;
+            let socket = one_datagram::wrap_socket(&*runtime, socket, Some(peer))?;
             let endpoint = quinn::Endpoint::new_with_abstract_socket(config, Some(server), socket, runtime)?;
             tokio::spawn(serve(sockets, endpoint.clone(), (socket_clone, peer)));
             let closed = endpoint.clone();
