@@ -79,6 +79,7 @@ impl Connection {
         inner: quinn::Connection,
         link: Arc<EmulatedLink>,
         limits: &Limits,
+        has_peer_socket: bool,
     ) -> Result<Self, IdentityError> {
         let certificates =
             inner.peer_identity().and_then(|any| any.downcast::<Vec<CertificateDer<'static>>>().ok());
@@ -101,14 +102,9 @@ impl Connection {
             window,
             has_answered_offer,
             socket_buffer_bytes,
-            has_peer_socket: false,
+            has_peer_socket,
             is_local,
         })
-    }
-
-    /// Records whether the peer has a dedicated socket and thread.
-    pub(crate) fn with_peer_socket(self, has_peer_socket: bool) -> Self {
-        Self { has_peer_socket, ..self }
     }
 
     /// Notifies the connecting side that its certificate was accepted, and waits for the acknowledgment.

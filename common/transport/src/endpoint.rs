@@ -50,7 +50,6 @@ pub struct Endpoint {
     inner: quinn::Endpoint,
     /// The timeouts, buffer sizes, flow-control windows and connection limits.
     limits: Limits,
-    role: Role,
     /// The emulated bandwidth limit and latency that this endpoint's connections share.
     link: Arc<EmulatedLink>,
     /// The configurations for remote peers. The quinn endpoint's defaults are for local peers.
@@ -88,7 +87,9 @@ impl Endpoint {
         let accepted = Limits { receive_window: first, ..limits.clone() };
         let server = quic_config::server_config(identity, &accepted, PathKind::Local)?;
         let own_config = keys.configure(config.clone());
-        let inner = quic_config::with_socket(socket, address, own_config, server.clone(), identity, &limits)?;
+        let socket = quic_config::runtime()?.wrap_udp_socket(socket);
+        let socket = socket.map_err(|source| TransportError::Bind { address, source })?;
+        let inner = quic_config::assemble(socket, own_config, server.clone(), identity, &limits)?;
         let mut endpoint = Self::from_quinn(inner, identity, &limits)?;
         let (link, lanes) = (Arc::clone(&endpoint.link), Arc::clone(&endpoint.lane_registry));
         let template = PeerSocketConfig { socket: own, config, keys, server, limits, link, lanes };
@@ -139,7 +140,6 @@ impl Endpoint {
         Ok(Self {
             inner,
             limits: limits.clone(),
-            role: identity.role(),
             link: EmulatedLink::shared(identity.role()),
             remote_configs,
             lane_dialer: Arc::default(),
@@ -179,7 +179,7 @@ impl Endpoint {
 
     /// The role in this endpoint's certificate.
     pub fn role(&self) -> Role {
-        self.role
+        self.identity.role()
     }
 
     /// Emulates a link of this bandwidth, which is shared by all peers of the process or, for a server, by

@@ -73,16 +73,23 @@ impl Incoming {
         admit: impl FnOnce(&Connection) -> Result<(), String>,
     ) -> Result<Connection, TransportError> {
         let Self { inner, address, limits, link, has_peer_socket, lanes, .. } = self;
-        let admit = |connection: &Connection| admit(connection).map(|()| lanes.insert(&connection.lanes));
-        let inner = match inner {
+        let connecting = match inner {
             Handshake::Started(connecting) => connecting,
             Handshake::Done(connection) => return Ok(connection),
         };
-        let time_limit = limits.handshake_timeout;
-        let done = match timeout(time_limit, Self::handshake(inner, link, &limits, admit)).await {
-            Ok(done) => done.map(|connection| connection.with_peer_socket(has_peer_socket)),
-            Err(_) => Err(format!("it did not finish within {} s", time_limit.as_secs_f64())),
+        let handshake = async {
+            let connection = async { connecting?.await }.await.map_err(describe_failure)?;
+            let connection = Connection::new(connection, link, &limits, has_peer_socket)
+                .map_err(|error| error.to_string())?;
+            admit(&connection).inspect_err(|reason| connection.deny(reason))?;
+            lanes.insert(&connection.lanes);
+            connection.welcome().await.map_err(|lost| lost.to_string())?;
+            Ok(connection)
         };
+        let time_limit = limits.handshake_timeout;
+        let done = timeout(time_limit, handshake).await;
+        let done =
+            done.unwrap_or_else(|_| Err(format!("it did not finish within {} s", time_limit.as_secs_f64())));
         done.map_err(|reason| {
             tracing::debug!(%address, reason, "a handshake failed");
             TransportError::Handshake { address, reason }
@@ -103,25 +110,16 @@ impl Incoming {
             Handshake::Done(connection) => connection.close(0, "not ready"),
         }
     }
+}
 
-    async fn handshake(
-        connecting: Result<quinn::Connecting, quinn::ConnectionError>,
-        link: Arc<EmulatedLink>,
-        limits: &Limits,
-        admit: impl FnOnce(&Connection) -> Result<(), String>,
-    ) -> Result<Connection, String> {
-        let connection = async { connecting?.await }.await.map_err(|error| match error {
-            quinn::ConnectionError::TransportError(error) => match alert(error.code) {
-                Some(number) => {
-                    format!("{} ({})", describe_alert(number, "the peer's certificate"), error.reason)
-                }
-                None => error.to_string(),
-            },
-            other => ConnectionLost::from(other).to_string(),
-        })?;
-        let connection = Connection::new(connection, link, limits).map_err(|error| error.to_string())?;
-        admit(&connection).inspect_err(|reason| connection.deny(reason))?;
-        connection.welcome().await.map_err(|lost| lost.to_string())?;
-        Ok(connection)
+fn describe_failure(error: quinn::ConnectionError) -> String {
+    match error {
+        quinn::ConnectionError::TransportError(error) => match alert(error.code) {
+            Some(number) => {
+                format!("{} ({})", describe_alert(number, "the peer's certificate"), error.reason)
+            }
+            None => error.to_string(),
+        },
+        other => ConnectionLost::from(other).to_string(),
     }
 }

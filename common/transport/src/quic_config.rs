@@ -122,20 +122,6 @@ pub(crate) fn bind_socket(
     bind().map_err(|source| TransportError::Bind { address, source })
 }
 
-/// Creates an endpoint for many peers on a socket that is already bound to `address`.
-pub(crate) fn with_socket(
-    socket: UdpSocket,
-    address: SocketAddr,
-    config: EndpointConfig,
-    server: ServerConfig,
-    identity: &Identity,
-    limits: &Limits,
-) -> Result<quinn::Endpoint, TransportError> {
-    let wrapped = runtime()?.wrap_udp_socket(socket);
-    let socket = wrapped.map_err(|source| TransportError::Bind { address, source })?;
-    assemble(socket, config, server, identity, limits)
-}
-
 /// Like [`endpoint`], but on any kind of socket, such as one end of a simulated network. `config` should come
 /// from [`endpoint_config`], optionally with a different source of randomness. The endpoint uses tokio's
 /// clock, even if a test has paused it.
@@ -152,7 +138,7 @@ pub fn with_abstract_socket(
     assemble(socket, config, server_config(identity, limits, PathKind::Local)?, identity, limits)
 }
 
-fn assemble(
+pub(crate) fn assemble(
     socket: Arc<dyn AsyncUdpSocket>,
     config: EndpointConfig,
     server: ServerConfig,
@@ -165,7 +151,7 @@ fn assemble(
     Ok(endpoint)
 }
 
-fn runtime() -> Result<Arc<dyn Runtime>, TransportError> {
+pub(crate) fn runtime() -> Result<Arc<dyn Runtime>, TransportError> {
     quinn::default_runtime().ok_or(TransportError::NoRuntime)
 }
 

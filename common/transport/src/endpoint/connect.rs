@@ -185,7 +185,7 @@ impl Endpoint {
         // The server confirms the certificate with a welcome, which is an empty unidirectional stream.
         // Waiting for it detects a rejection here rather than at first use.
         connection.accept_uni().await.map_err(classify)?;
-        let connection = Connection::new(connection, Arc::clone(&self.link), &self.limits)
+        let connection = Connection::new(connection, Arc::clone(&self.link), &self.limits, false)
             .map_err(|reason| AttemptFailure::rejected(address, expected, reason.to_string()))?;
         if connection.peer() != expected {
             let reason = format!("its certificate is for {}", connection.peer());

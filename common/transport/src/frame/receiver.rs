@@ -422,9 +422,7 @@ impl FrameReceiver {
 
     fn end_payload(&mut self, bytes: usize) {
         self.interrupted = false;
-        if self.is_metered {
-            self.counters.payload_received.fetch_add(bytes as u64, Ordering::Relaxed);
-        }
+        self.meter_as_payload(bytes);
     }
 }
 
