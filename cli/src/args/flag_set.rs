@@ -214,7 +214,8 @@ mod tests {
     fn every_training_flag_has_a_variant_of_its_name() {
         let defined = PARSER.get_arguments().filter_map(Arg::get_long).filter(|&name| name != "help");
         let defined = BTreeSet::from_iter(defined.chain(["server-lr"]).map(str::to_owned));
-        assert_eq!(defined, Flag::value_variants().iter().map(ToString::to_string).collect());
+        let of_rows = Flag::value_variants().iter().filter(|flag| !(Flag::Plan..=Flag::Log).contains(flag));
+        assert_eq!(defined, of_rows.map(ToString::to_string).collect());
     }
 
     #[test]

@@ -778,6 +778,7 @@ fn each_public_call_that_waits_has_a_case() {
         "gradient",
         "assigned",
         "completed_steps",
+        "known_steps",
         "clients",
         "batch",
         "local_steps",
