@@ -79,13 +79,14 @@ impl RunRecord {
             };
             Some((*at_us, kind, what))
         });
-        let markers = history.markers.0.iter().cloned().chain(end);
-        markers
-            .map(|(at_us, kind, what)| EventMarker {
-                position: history.position(at_us.min(end_us)),
-                kind,
-                what,
-            })
-            .collect()
+        let marker = |(at_us, kind, what): (u64, &'static str, String)| {
+            let mut position = history.position(at_us.min(end_us));
+            // Interpolation would miss the examples of a checkpoint, and those of the last steps.
+            let restored = history.rollbacks.iter().find(|it| it.at_us == at_us && it.examples != u64::MAX);
+            let at_end = self.summary.as_ref().filter(|_| at_us >= end_us).map(|summary| summary.examples);
+            position.examples = restored.map(|it| it.examples).or(at_end).unwrap_or(position.examples);
+            EventMarker { position, kind, what }
+        };
+        history.markers.0.iter().cloned().chain(end).map(marker).collect()
     }
 }
