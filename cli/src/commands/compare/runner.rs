@@ -11,7 +11,7 @@ use windlass_runs::record::RunRecord;
 use windlass_runs::reporting::Run;
 
 use super::countdown::{Countdown, Kind};
-use super::experiment::{Experiment, ExperimentResult, Sources, ends_series};
+use super::experiment::{Experiment, ExperimentResult, Sources, discard_if_edited, ends_series};
 use super::independence::Independence;
 use super::missing_metric;
 use super::setup::Setup;
@@ -84,6 +84,10 @@ impl<'a> Runner<'a> {
             }
         };
         if let Some(file) = self.sources.add(std::mem::take(&mut ended.sources)) {
+            self.directories
+                .iter()
+                .chain([&ended.directory])
+                .try_for_each(|run| discard_if_edited(run, &file))?;
             return Err(Failure::new(
                 Exit::Input,
                 format!("{file} was edited during the comparison, so its runs differ in their code"),

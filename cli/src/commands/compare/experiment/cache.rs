@@ -217,6 +217,13 @@ pub(crate) fn is_left_over(directory: &Path) -> bool {
     })
 }
 
+/// Discards a run that has used another version of this file, so that no report ranks it with later runs.
+pub(crate) fn discard_if_edited(directory: &Path, file: &str) -> Outcome<()> {
+    let used = read_record(directory)?.and_then(|mut record| record.sources.remove(file));
+    let is_edited = used.is_some() && used != hash_files([file.into()].into_iter()).remove(file);
+    if is_edited { set_state(directory, State::Discarded) } else { Ok(()) }
+}
+
 fn write_record(directory: &Path, record: &Record) -> Outcome<()> {
     run_dir::write_whole(directory, RECORD_FILE, &serde_json::to_string(record).or_exit(Exit::System)?)
 }

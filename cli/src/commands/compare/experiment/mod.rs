@@ -21,7 +21,7 @@ use crate::launcher::signals::Interrupts;
 use crate::launcher::{IncompleteRecord, LaunchOptions, OverlapRequest, Start, or_never, prepare};
 use crate::ui::report::REPORT_FILE;
 use cache::Key;
-pub(crate) use cache::{State, is_left_over, set_state};
+pub(crate) use cache::{State, discard_if_edited, is_left_over, set_state};
 use modules::ImportedModules;
 pub(super) use modules::Sources;
 

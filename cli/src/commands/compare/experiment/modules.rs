@@ -31,11 +31,13 @@ pub(in crate::commands::compare) struct Sources {
     hashes: FileHashes,
     /// The files that were written during the run, and possibly after their import.
     written: BTreeSet<String>,
+    /// The files that were written during the run, and imported afterward.
+    generated: BTreeSet<String>,
 }
 
 impl Sources {
     pub(super) fn unchanged(hashes: FileHashes) -> Self {
-        Self { hashes, written: BTreeSet::new() }
+        Self { hashes, ..Self::default() }
     }
 
     /// The hashes that a later run must have to reuse this one.
@@ -47,9 +49,14 @@ impl Sources {
     /// Adds the code of a later run. Returns a file that the two runs may have read in different versions.
     pub(in crate::commands::compare) fn add(&mut self, later: Self) -> Option<String> {
         for (path, hash) in later.hashes {
-            let is_written = later.written.contains(&path);
+            let (is_written, is_generated) = (later.written.contains(&path), later.generated.contains(&path));
             match self.hashes.insert(path.clone(), hash.clone()) {
-                None => self.written.extend(is_written.then_some(path)),
+                None => {
+                    self.written.extend(is_written.then(|| path.clone()));
+                    self.generated.extend(is_generated.then_some(path));
+                }
+                // Its content may differ in every run, for example by a timestamp.
+                Some(_) if is_generated && self.generated.contains(&path) => {}
                 // A module that the script generates before it imports Windlass may be written in every run.
                 Some(earlier) if earlier != hash || self.written.contains(&path) && !is_written => {
                     return Some(path);
@@ -76,17 +83,21 @@ impl ImportedModules {
     pub(super) fn sources(&self) -> Outcome<Sources> {
         let list = fs::read_to_string(self.file())
             .or_fail(Exit::System, format!("could not read {}", self.file().display()))?;
-        let mut imports: BTreeMap<&str, SystemTime> = BTreeMap::new();
+        let mut imports: BTreeMap<&str, BTreeSet<SystemTime>> = BTreeMap::new();
         for (at_us, path) in list.lines().filter_map(|line| line.split_once(' ')) {
-            let at = self.started.max(UNIX_EPOCH + Duration::from_micros(at_us.parse().unwrap_or(0)));
-            imports.entry(path).and_modify(|first| *first = at.min(*first)).or_insert(at);
+            let at = UNIX_EPOCH + Duration::from_micros(at_us.parse().unwrap_or(0));
+            imports.entry(path).or_default().insert(at);
         }
         let hashes = hash_files(imports.keys().map(PathBuf::from).chain(self.named.iter().cloned()));
-        let is_older = |path: &str| {
-            let read = imports.get(path).unwrap_or(&self.started);
-            fs::metadata(path).and_then(|file| file.modified()).is_ok_and(|at| at <= *read)
-        };
-        let written = hashes.keys().filter(|path| !is_older(path)).cloned().collect();
-        Ok(Sources { hashes, written })
+        let (mut written, mut generated) = (BTreeSet::new(), BTreeSet::new());
+        for path in hashes.keys() {
+            let modified = fs::metadata(path).and_then(|file| file.modified()).unwrap_or(SystemTime::now());
+            let times = imports.remove(path.as_str()).unwrap_or_default();
+            if modified > self.started {
+                written.extend(times.first().is_none_or(|&at| at < modified).then(|| path.clone()));
+                generated.extend(times.last().is_some_and(|&at| at >= modified).then(|| path.clone()));
+            }
+        }
+        Ok(Sources { hashes, written, generated })
     }
 }
