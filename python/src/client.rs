@@ -29,6 +29,7 @@ const UNFINISHED_REDUCE: &str = "a backward pass that sends its gradients has no
 pub(crate) struct Client {
     pub(crate) inner: Mutex<Option<Joined>>,
     pub(crate) local_steps: Arc<AtomicU64>,
+    pub(crate) local_examples: Arc<AtomicU64>,
     pub(crate) timeline: Arc<Timeline>,
     pub(crate) pace: Mutex<Pace>,
     pub(crate) watch: Arc<RunWatch>,
@@ -67,6 +68,7 @@ impl Client {
     fn of(client: BlockingClient, options: JoinOptions) -> Self {
         Self {
             local_steps: client.local_steps().unwrap_or_default(),
+            local_examples: client.local_examples().unwrap_or_default(),
             timeline: Arc::clone(client.timeline()),
             pace: Mutex::new(Pace::new(&client)),
             watch: Arc::clone(client.watch()),

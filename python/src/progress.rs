@@ -45,6 +45,16 @@ impl Client {
         self.local_steps.fetch_add(1, Ordering::Relaxed);
     }
 
+    /// The examples of the local steps since the last push.
+    #[getter]
+    fn local_examples(&self) -> u64 {
+        self.local_examples.load(Ordering::Relaxed)
+    }
+
+    fn set_local_examples(&self, examples: u64) {
+        self.local_examples.store(examples, Ordering::Relaxed);
+    }
+
     /// The steps or rounds that this worker has completed, or `None` during a call. This never waits.
     fn known_steps(&self) -> Option<u64> {
         self.inner.try_lock()?.as_ref()?.client.known_steps()
@@ -71,7 +81,8 @@ impl Client {
     ) -> PyResult<()> {
         self.call(py, |joined| {
             let step = joined.client.completed_steps()?;
-            joined.client.reach(Milestone::Validated { step, examples, pooled, metrics })
+            let local_examples = self.local_examples();
+            joined.client.reach(Milestone::Validated { step, local_examples, examples, pooled, metrics })
         })
     }
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
 from ._errors import if_script_joins, refused, warn
-from ._runtime import _agreement, _exit, _opacus, _partition, _unrestored
+from ._runtime import _agreement, _exit, _opacus, _partition, _printed, _unrestored
 from ._runtime._connection import Connection, ServerOptimizer, restarting
 from ._runtime._imports import after_import
 from ._runtime._launcher import Launcher, is_alone, launcher, on_append
@@ -404,4 +404,5 @@ if not is_alone() and not _random.is_in_loader_process():
     _random.seed_unseeded_builtins()
     after_import("torch", lambda _: _random.seed_unseeded_torch())
     _opacus.install()
+    _printed.follow()
     _unrestored.watch_appends(on_append)

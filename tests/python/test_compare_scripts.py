@@ -162,6 +162,8 @@ def test_a_second_comparison_is_locked_out_and_an_edit_stops_the_first(workspace
     workspace.write("SCALE = 20", "settings.py")
     (workspace.path / "hold").unlink()
     assert "settings.py was edited during the comparison" in first.finish(3).stderr
+    workspace.run(*"windlass report out --out report".split())
+    assert [run["directory"] for (run,) in runs(workspace, "report").values()] == ["out/runs/again-1"]
     assert re.findall(r"(\w+), seed 1.*\(cached\)", workspace.run(*words).stderr) == ["again"]
 
 
@@ -173,6 +175,11 @@ def test_a_module_that_the_script_generates_is_no_edit(workspace):
 
 def test_a_module_that_only_the_first_run_generates_is_no_edit(workspace):
     source = 'import os, windlass\nos.path.exists("generated.py") or open("generated.py", "a").close()\n'
+    compare(workspace, f"--modes sync,async {PATTERN}", "{run}/w.npy 0", source + "import generated" + WARM)
+
+
+def test_a_generated_module_may_differ_in_every_run(workspace):
+    source = 'import time, windlass\nprint("#", time.time(), file=open("generated.py", "a"), flush=True)\n'
     compare(workspace, f"--modes sync,async {PATTERN}", "{run}/w.npy 0", source + "import generated" + WARM)
 
 
@@ -234,6 +241,26 @@ def test_a_line_counts_for_the_step_after_which_it_was_printed_however_late_it_a
     wrapper = ["sh", "-c", f'output=$({python} {script} "$0" 0); echo "$output"', "{run}/w.npy"]
     workspace.run(*command(workspace, f"--out out --modes {mode} {PATTERN}")[:-4], *wrapper)
     assert [point["gradient_evaluations"] for point in runs(workspace)[mode][0]["curve"]] == [2, 4, 6]
+
+
+@pytest.mark.parametrize("flags", ["", PATTERN])
+def test_a_result_from_the_middle_of_a_round_keeps_its_place(workspace, flags):
+    # Like tqdm, this script looks up `write` before it joins.
+    source = """
+import sys, numpy as np, windlass
+write = sys.stderr.write
+run = windlass.join({"w": np.ones(1)})
+(w,) = run.arrays()
+for step in windlass.steps(6):
+    (w,) = run.share([w / 2], examples=5)
+    windlass.log(loss=w[0])
+    write(f"val loss {w[0]}\\n")
+"""
+    compare(workspace, f"--modes fedavg --sync-every 3 {flags}", "", source)
+    curve = [
+        (point["gradient_evaluations"], point["loss"]) for point in runs(workspace)["fedavg"][0]["curve"]
+    ]
+    assert curve == [(10 * step, 0.5**step) for step in range(1, 7)]
 
 
 def test_a_line_that_python_has_not_printed_counts_too(workspace):

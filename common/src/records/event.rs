@@ -85,6 +85,9 @@ pub enum Event {
     Metrics {
         worker: WorkerId,
         step: Step,
+        /// The examples of the local steps that the worker has taken since.
+        #[serde(default, skip_serializing_if = "crate::text::is_default")]
+        local_examples: u64,
         #[serde(deserialize_with = "null_as_nan")]
         metrics: BTreeMap<String, f64>,
     },
@@ -282,7 +285,7 @@ mod tests {
     #[test]
     fn a_logged_nan_does_not_make_the_log_unreadable() {
         let metrics = [("loss".to_owned(), f64::NAN)].into();
-        let event = Event::Metrics { worker: WorkerId(1), step: Step(2), metrics };
+        let event = Event::Metrics { worker: WorkerId(1), step: Step(2), local_examples: 0, metrics };
         let text = serde_json::to_string(&EventLine { at_us: 3, event }).unwrap();
         assert_eq!(text, r#"{"at_us":3,"event":"metrics","worker":1,"step":2,"metrics":{"loss":null}}"#);
         let EventLine { event, .. } = serde_json::from_str(&text).unwrap();

@@ -18,9 +18,16 @@ pub enum Milestone {
     /// gradients or updates were sent, which earlier versions did not record.
     Finished { steps: u64, coupled_steps: u64, overlaps: Option<bool> },
     /// The worker's Trainer, Lightning or Keras has evaluated the model on its validation data, after `step` steps or
-    /// rounds. The metrics are means over `examples`, and `None` if they are not finite. Every worker reports every
+    /// rounds and local steps on `local_examples`. The metrics are means over `examples`, and `None` if they are not finite. Every worker reports every
     /// validation. One whose metrics already cover the examples of all workers is `pooled`.
-    Validated { step: u64, examples: u64, pooled: bool, metrics: Vec<(String, Option<f64>)> },
+    Validated {
+        step: u64,
+        #[serde(default, skip_serializing_if = "crate::text::is_default")]
+        local_examples: u64,
+        examples: u64,
+        pooled: bool,
+        metrics: Vec<(String, Option<f64>)>,
+    },
     /// All workers have turned out to train on the same examples.
     #[serde(rename = "identical batches")]
     IdenticalBatches,

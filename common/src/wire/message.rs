@@ -82,9 +82,9 @@ pub enum Body {
         profile: Box<Profile>,
         overruns: StepTimeOverruns,
     },
-    /// Named metrics from a worker's script, after `step` steps or rounds. A new value replaces the previous one
-    /// of the same name.
-    Metrics { step: Step, metrics: Vec<(String, f64)> },
+    /// Named metrics from a worker's script, after `step` steps or rounds and local steps on `local_examples`. A new
+    /// value replaces the previous one of the same name.
+    Metrics { step: Step, local_examples: u64, metrics: Vec<(String, f64)> },
     /// A notice from a rank of a process group.
     Rank(super::RankNotice),
     /// A worker has finished training. It sends no further pushes, pulls the final parameters from the

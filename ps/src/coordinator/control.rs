@@ -136,7 +136,9 @@ impl ControlReader<'_> {
                 }
                 Event::Heartbeat { session, step, local_steps, traffic }
             }
-            (Body::Metrics { step, metrics }, Role::Worker(_)) => Event::Metrics { session, step, metrics },
+            (Body::Metrics { step, local_examples, metrics }, Role::Worker(_)) => {
+                Event::Metrics { session, step, local_examples, metrics }
+            }
             (Body::ReadTraffic, Role::Observer) => {
                 send_input(inputs, CoordinatorInput::ReadTraffic).await;
                 return Ok(());

@@ -85,10 +85,6 @@ class Launcher(Hello):
         """Whether the launcher has closed the connection, normally because it has exited."""
         return _watchdog.is_closed(self._socket)
 
-    def known_steps(self) -> int | None:
-        """Returns the steps or rounds that this worker has completed, unless its client is busy or gone."""
-        return None if self.client is None else self.client.known_steps()
-
     def _start_watchdog(self) -> None:
         # The launcher starts each script in a new process group, which also contains a wrapping shell and
         # DataLoader workers. The write end of the pipe stays open until this process exits.
@@ -246,8 +242,7 @@ class Launcher(Hello):
         self.client, self.is_private = client, self.is_site or self.is_node and client.is_federation()
         if self.is_private:
             _random.make_unseeded_secret()
-        elif self.is_compared and self.rank == 0:
-            _printed.follow(self.directory, self.known_steps)
+        _printed.client = client
         _exit.install_hooks()
         if is_rank:
             self.report_obstacle("the script has a process group, so its checkpoints are its own")

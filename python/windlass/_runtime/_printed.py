@@ -11,34 +11,40 @@ import os
 import re
 import sys
 import time
-from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
-_FILE = "printed.jsonl"
+from .._windlass import Client
+
+# The environment variable that names the transcript. Only `windlass compare` sets it, for rank 0.
+_FILE_VARIABLE = "WINDLASS_PRINTED_FILE"
 # Longer lines are cut off.
 _CHARACTERS_MAX = 16 << 10
 
-# During a background push, the steps that were complete before it. The script has not seen its result yet.
-steps_before_push: int | None = None
-# The steps after which the script has received the final parameters.
-final_steps: int | None = None
+# The client, once the script has joined.
+client: Client | None = None
+# During a background push, the steps that will be complete after it.
+steps_after_push: int | None = None
 
 
-def follow(directory: Path, completed_steps: Callable[[], int | None]) -> None:
+def follow() -> None:
     """Appends what Python prints from now on to the run's transcript, if the launcher keeps one."""
-    with contextlib.suppress(FileNotFoundError):
-        file = os.open(directory / _FILE, os.O_WRONLY | os.O_APPEND)
+    with contextlib.suppress(KeyError, FileNotFoundError):
+        file = os.open(os.environ[_FILE_VARIABLE], os.O_WRONLY | os.O_APPEND)
         for stream in filter(None, (sys.__stdout__, sys.__stderr__)):
-            _Recorder(stream, file, completed_steps)
+            _Recorder(stream, file)
+
+
+def _position() -> dict[str, int | None]:
+    if client is None:
+        return {}
+    return {"step": steps_after_push or client.known_steps(), "local_examples": client.local_examples}
 
 
 class _Recorder:
     """Replaces the `write` of one stream. Loggers and progress bars already hold the stream itself."""
 
-    def __init__(self, stream: Any, file: int, completed_steps: Callable[[], int | None]) -> None:
-        self._write, self._file, self._completed_steps = stream.write, file, completed_steps
-        self._process = os.getpid()
+    def __init__(self, stream: Any, file: int) -> None:
+        self._write, self._file, self._process = stream.write, file, os.getpid()
         # The unfinished line, as of its latest piece.
         self._line: dict[str, Any] = {"text": ""}
         stream.write = self.write
@@ -50,16 +56,9 @@ class _Recorder:
                 if index > 0:
                     self._end_line()
                 if piece:
-                    self._add(piece)
+                    line = (self._line["text"] + piece)[:_CHARACTERS_MAX]
+                    self._line = {"at_us": time.time_ns() // 1000, "text": line, "script": _position()}
         return self._write(text)
-
-    def _add(self, piece: str) -> None:
-        step = self._completed_steps() if steps_before_push is None else steps_before_push
-        self._line = {
-            "at_us": time.time_ns() // 1000,
-            "text": (self._line["text"] + piece)[:_CHARACTERS_MAX],
-            "script": {"step": step, "is_final": final_steps is not None and step in (final_steps, None)},
-        }
 
     def _end_line(self) -> None:
         line, self._line = self._line, {"text": ""}

@@ -16,7 +16,8 @@ class BackgroundPush:
         self._result: int | BaseException | None = None
         # Whether the push has returned or failed, so that `wait` would not block.
         self.is_done = False
-        _printed.steps_before_push = client.known_steps()
+        steps = client.known_steps()
+        _printed.steps_after_push = None if steps is None else steps + 1
         self._thread = threading.Thread(target=self._run, args=[push_pull], name="windlass-push")
         self._thread.start()
 
@@ -32,7 +33,7 @@ class BackgroundPush:
         began = time.monotonic()
         self._client.catch_up()
         self._thread.join()
-        _printed.steps_before_push = None
+        _printed.steps_after_push = None
         self._client.waited(time.monotonic() - began)
         if isinstance(self._result, BaseException):
             raise self._result

@@ -3,7 +3,6 @@
 from collections.abc import Callable
 from typing import NamedTuple
 
-from .._runtime import _printed
 from .._runtime._connection import Connection
 from .._state._replica import Identity, Replica
 from .store import CoordinatorStore
@@ -54,6 +53,5 @@ class Milestones:
 
     def finished(self, steps: int, has_overlapped: bool) -> None:
         """Call this once the replica has the final parameters."""
-        _printed.final_steps = self._connection.launcher.known_steps()
         if self._connection.launcher.rank == 0 and not self._connection.has_left:
             self._connection.client.report_finished(steps, coupled_steps=0, overlaps=has_overlapped)

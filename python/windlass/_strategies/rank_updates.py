@@ -42,6 +42,9 @@ class RankUpdates(Updates):
     def _counted(self, examples: int) -> int:
         return examples
 
+    def _local_work(self) -> int:
+        return self.work
+
     def _before_push(self) -> None:
         self._pushed_work, self.work = self.work, 0
         # A push would wait forever for a rank that is in one of the script's collectives. A barrier fails.

@@ -201,6 +201,12 @@ class Updates(Pushing):
                 self._edits.on_update_sent(self._place)
         if self._local_steps:
             self.replica.take_sample()
+            if not self.launcher.is_private:
+                self.client.set_local_examples(self._local_work())
+
+    def _local_work(self) -> int:
+        """Returns the examples that the next push would report."""
+        return self._local_examples
 
     def _check_epoch_length(self) -> None:
         sees_epochs = self.progress.is_in_epoch if self.replica.is_copy else self.progress.is_tracked
@@ -314,6 +320,7 @@ class Updates(Pushing):
         self._before_push()
         examples, self._local_steps, self._local_examples = self._local_examples, 0, 0
         self._epoch_ends.clear()
+        self.client.set_local_examples(0)
         loss = float(self._loss_sum) / self._loss_examples if self._loss_examples else None
         self._loss_sum, self._loss_examples = 0.0, 0
         if self.launcher.syncs_in_background and not is_last:

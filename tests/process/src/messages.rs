@@ -92,7 +92,7 @@ fn to_coordinator() -> Vec<Body> {
             profile: Box::new(profile()),
             overruns: StepTimeOverruns { steps: 1, ..StepTimeOverruns::default() },
         },
-        Body::Metrics { step: STEP, metrics: metrics() },
+        Body::Metrics { step: STEP, local_examples: 8, metrics: metrics() },
         Body::Rank(RankNotice::Exiting),
         Body::Done,
         Body::Leave(WorkerReport::default()),

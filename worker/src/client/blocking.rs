@@ -472,6 +472,11 @@ impl BlockingClient {
         self.drive_until_interrupted(|client| client.report_validation(examples, metrics, is_final))
     }
 
+    /// Like [`Client::local_examples`], but returns `None` during a background exchange.
+    pub fn local_examples(&self) -> Option<Arc<AtomicU64>> {
+        self.foreground().map(Client::local_examples)
+    }
+
     /// Like [`Client::local_steps`], but returns `None` during a background exchange.
     pub fn local_steps(&self) -> Option<Arc<AtomicU64>> {
         self.foreground().map(Client::local_steps)
@@ -501,8 +506,7 @@ impl BlockingClient {
 
     /// Like [`completed_steps`](Self::completed_steps), but returns `None` during a background exchange.
     pub fn known_steps(&self) -> Option<u64> {
-        let ClientSlot::Foreground(inner) = &self.slot else { return None };
-        Some(inner.client.completed_steps().0)
+        self.foreground().map(|client| client.completed_steps().0)
     }
 
     /// The blocking version of [`Client::leave`].

@@ -168,6 +168,7 @@ pub struct Client {
     last_validation: Option<ControlRequest>,
     /// The number of local steps that this worker has taken, which heartbeats report as progress.
     local_steps: Arc<AtomicU64>,
+    local_examples: Arc<AtomicU64>,
     /// One connection per server in use, including the coordinator.
     connections: Vec<Connection>,
     /// The streams for pushes and pulls, indexed by shard.
@@ -323,6 +324,7 @@ impl Client {
                 is_loading,
                 last_validation: None,
                 local_steps,
+                local_examples: Arc::default(),
                 connections,
                 shard_streams,
                 lookup_streams: Vec::new(),
@@ -546,6 +548,11 @@ impl Client {
         Arc::clone(&self.local_steps)
     }
 
+    /// Returns a number that the caller sets to the examples of its local steps since the last push. Metrics carry it.
+    pub fn local_examples(&self) -> Arc<AtomicU64> {
+        Arc::clone(&self.local_examples)
+    }
+
     /// Reports named metrics from this worker's script to the coordinator. They are written to the run's log
     /// and shown to observers. A custom aggregation rule gets them with the next push.
     ///
@@ -558,7 +565,8 @@ impl Client {
             self.attached_metrics.splice(..0, metrics.iter().cloned());
             self.attached_metrics.truncate(wire::METRICS_MAX);
         }
-        let sent = self.session.notify(Body::Metrics { step: self.completed_steps(), metrics }).await;
+        let (step, local_examples) = (self.completed_steps(), self.local_examples.load(Ordering::Relaxed));
+        let sent = self.session.notify(Body::Metrics { step, local_examples, metrics }).await;
         self.ignore_if_site_can_rejoin(sent)
     }
 

@@ -782,6 +782,7 @@ fn each_public_call_that_waits_has_a_case() {
         "clients",
         "batch",
         "local_steps",
+        "local_examples",
         "timeline",
         "validates_only",
         "model_round",

@@ -129,11 +129,9 @@ impl History {
             }
             Event::Traffic(totals) => self.traffic.push((at_us, *totals)),
             Event::Milestone { worker, milestone } => self.reach(at_us, *worker, milestone),
-            Event::Metrics { worker, step, metrics } => {
-                self.calls.add(
-                    *worker,
-                    Logged { at_us, step: Some(step.0), metrics: metrics.clone().into_iter().collect() },
-                );
+            &Event::Metrics { worker, step, local_examples, ref metrics } => {
+                let metrics = metrics.clone().into_iter().collect();
+                self.calls.add(worker, Logged { at_us, step: Some(step.0), local_examples, metrics });
             }
             Event::Validation { worker, validation } if plan.study.is_none() => {
                 self.worker_validations.add(at_us, *worker, validation);
@@ -206,8 +204,9 @@ impl History {
                 script.finished_us = Some(at_us);
                 (script.coupled_steps, script.overlaps) = ((coupled_steps, steps), overlaps);
             }
-            Milestone::Validated { step, examples, pooled, metrics } => {
-                self.calls.add_validation(worker, (at_us, *step), (!pooled).then_some(*examples), metrics);
+            &Milestone::Validated { step, local_examples, examples, pooled, ref metrics } => {
+                let examples = (!pooled).then_some(examples);
+                self.calls.add_validation(worker, (at_us, step, local_examples), examples, metrics);
             }
             Milestone::IdenticalBatches => script.has_identical_batches = true,
         }

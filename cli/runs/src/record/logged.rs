@@ -18,6 +18,8 @@ pub(super) struct Logged {
     pub(super) at_us: u64,
     /// The steps or rounds that rank 0 had completed, if that is known.
     pub(super) step: Option<u64>,
+    /// The examples of its local steps since then.
+    pub(super) local_examples: u64,
     pub(super) metrics: Vec<(String, f64)>,
 }
 
@@ -47,14 +49,14 @@ impl Calls {
     pub(super) fn add_validation(
         &mut self,
         worker: WorkerId,
-        (at_us, step): (u64, u64),
+        (at_us, step, local_examples): (u64, u64, u64),
         examples: Option<u64>,
         metrics: &[(String, Option<f64>)],
     ) {
         let metrics = metrics
             .iter()
             .map(|(name, value)| (format!("{TRAINER_PREFIX}{name}"), value.unwrap_or(f64::NAN)));
-        let call = Logged { at_us, step: Some(step), metrics: metrics.collect() };
+        let call = Logged { at_us, step: Some(step), local_examples, metrics: metrics.collect() };
         self.of_trainers.entry(worker).or_default().push((call, examples));
     }
 
@@ -219,7 +221,8 @@ fn groups(calls: &[Logged]) -> Vec<&[Logged]> {
     let (mut groups, mut start) = (Vec::new(), 0);
     for (index, call) in calls.iter().enumerate() {
         let conflicts = |other: &Logged| {
-            other.step != call.step || other.metrics.iter().any(|(name, _)| call.value(name).is_some())
+            (other.step, other.local_examples) != (call.step, call.local_examples)
+                || other.metrics.iter().any(|(name, _)| call.value(name).is_some())
         };
         if calls[start..index].iter().any(conflicts) {
             groups.push(&calls[start..index]);
@@ -235,7 +238,7 @@ mod tests {
     use super::*;
 
     fn call(at_us: u64, name: &str, value: f64) -> Logged {
-        Logged { at_us, step: Some(0), metrics: [(name.to_owned(), value)].into() }
+        Logged { at_us, step: Some(0), local_examples: 0, metrics: [(name.to_owned(), value)].into() }
     }
 
     #[test]

@@ -63,6 +63,8 @@ pub struct RunRecord {
     pub evaluations: Vec<Evaluation>,
     /// Where those come from, if the script has made them itself.
     pub(crate) source: Option<Source>,
+    /// The examples of the last evaluation that only the local model of rank 0 had trained on.
+    pub(crate) local_examples: u64,
     /// Whether the script reports its accuracy in percent. The evaluations have fractions.
     pub is_in_percent: bool,
     /// Why the final model has no evaluation, if that was attempted.
@@ -98,6 +100,7 @@ impl RunRecord {
             status: status(None, None),
             evaluations: Vec::new(),
             source: None,
+            local_examples: 0,
             is_in_percent: false,
             not_evaluated: None,
             events: Tail::new(directory.join(EVENTS_FILE)),

@@ -2,7 +2,7 @@
 
 use super::MetricPattern;
 use super::logged::Logged;
-use crate::run_dir::transcript::PrintedLine;
+use crate::run_dir::transcript::{PrintedLine, ScriptPosition};
 
 /// The lines that have matched.
 #[derive(Debug, Default)]
@@ -11,8 +11,6 @@ pub(super) struct Printed {
     piped: Vec<Logged>,
     /// Those that the script has recorded itself, with their steps.
     recorded: Vec<Logged>,
-    /// When the script first printed after it had received the final parameters.
-    pub(super) finished_us: Option<u64>,
 }
 
 impl Printed {
@@ -22,10 +20,9 @@ impl Printed {
         let metrics = Vec::from_iter(pattern.find(&text, unnamed));
         match script {
             _ if metrics.is_empty() => {}
-            None => self.piped.push(Logged { at_us, step: None, metrics }),
-            Some(script) => {
-                self.finished_us = script.is_final.then(|| self.finished_us.unwrap_or(at_us));
-                self.recorded.push(Logged { at_us, step: script.step, metrics });
+            None => self.piped.push(Logged { at_us, step: None, local_examples: 0, metrics }),
+            Some(ScriptPosition { step, local_examples }) => {
+                self.recorded.push(Logged { at_us, step, local_examples, metrics });
             }
         }
     }

@@ -53,8 +53,9 @@ impl RunRecord {
         self.source = Some(source);
         for (call, metrics) in found {
             let is_initial = Some(call.at_us) < self.started_us();
-            let Trained { steps, pushes, examples } =
-                if is_initial { Trained::default() } else { self.trained_at(call, is_validated) };
+            let common = if is_initial { Trained::default() } else { self.trained_at(call, is_validated) };
+            let Trained { steps, pushes, examples } = self.with_local_steps(common, call);
+            self.local_examples = examples - common.examples;
             // Of the lines about one model, such as the running means of a progress bar, only the last is its result.
             let is_line = call.step.is_none() || self.printed.is_some() && !is_validated;
             let replaces = |last: &mut Evaluation| {
@@ -73,13 +74,30 @@ impl RunRecord {
             .curve()
             .into_iter()
             .filter(|_| self.plan.mode.local().is_some());
-        means.map(|(at_us, mean)| Logged { at_us, step: Some(mean.round), metrics: mean.metrics }).collect()
+        means
+            .map(|(at_us, mean)| Logged {
+                at_us,
+                step: Some(mean.round),
+                local_examples: 0,
+                metrics: mean.metrics,
+            })
+            .collect()
+    }
+
+    /// Places a result from the middle of a round, assuming that the other workers are as far into the round as rank 0.
+    fn with_local_steps(&self, common: Trained, call: &Logged) -> Trained {
+        let Some(step) = call.step.filter(|_| call.local_examples > 0) else { return common };
+        let next = self.history().trained_at(&self.plan, Some(step + 1), call.at_us, false);
+        let examples = common.examples + call.local_examples * u64::from(self.plan.cluster.workers);
+        if next.examples > common.examples {
+            Trained { examples: examples.min(next.examples), ..next }
+        } else {
+            common
+        }
     }
 
     fn trained_at(&self, call: &Logged, is_validated: bool) -> Trained {
-        // The coordinator learns of the end a little later than the script.
-        let printed_us = self.printed.as_ref().and_then(|(_, lines)| lines.state.finished_us);
-        match (&self.summary, printed_us.or(self.history().script.finished_us)) {
+        match (&self.summary, self.history().script.finished_us) {
             (Some(summary), Some(finished_us)) if call.at_us >= finished_us.max(summary.last_step_us) => {
                 Trained { steps: summary.steps, pushes: summary.pushes, examples: summary.examples }
             }

@@ -188,6 +188,15 @@ fn checkpoint_markers_do_not_displace_a_failure() {
 }
 
 #[test]
+fn a_recovery_is_marked_at_the_examples_of_its_checkpoint() {
+    let point = |steps| Event::Progress(CurvePoint { steps, examples: 10 * steps, ..CurvePoint::default() });
+    let mut logs = Logs::default();
+    logs.add(1, Event::Started).add(1, point(1)).add(5, point(9)).restore(2, 3).add(1, point(8));
+    let markers = logs.read(built_in_plan()).markers();
+    assert_eq!(markers.last().map(|it| (it.kind, it.position.examples)), Some(("recovery", 30)));
+}
+
+#[test]
 fn the_traffic_of_an_earlier_version_continues_after_a_resume() {
     let point = |steps, wire_bytes| {
         Event::Progress(CurvePoint { steps, examples: steps, wire_bytes, ..CurvePoint::default() })
@@ -222,7 +231,13 @@ fn a_trainers_results_are_weighted_by_examples_unless_one_covers_all_workers() {
         logs.add(1, Event::Started).step(0, 0);
         for (worker, examples, loss) in [(1, 300, 5.0), (0, 100, 1.0)] {
             let metrics = vec![("val_loss".into(), Some(loss))];
-            let milestone = Milestone::Validated { step: 1, examples, pooled: pooled[worker], metrics };
+            let milestone = Milestone::Validated {
+                step: 1,
+                local_examples: 0,
+                examples,
+                pooled: pooled[worker],
+                metrics,
+            };
             logs.add(0, Event::Milestone { worker: WorkerId(worker as u32), milestone });
         }
         assert_eq!(losses(&logs.read(script_plan("sync"))), [(10, expected)]);

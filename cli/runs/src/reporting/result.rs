@@ -43,9 +43,9 @@ impl RunRecord {
                 || self.predates_milestones() && self.plan.is_process_group() && self.plan.is_averaging(),
             version: summary.version.clone(),
             initial_weights: self.initial_model().map(|model| model.weights.clone()),
-            examples_unevaluated: self
-                .final_evaluation()
-                .map_or(0, |last| summary.examples.saturating_sub(last.examples)),
+            examples_unevaluated: self.final_evaluation().map_or(0, |last| {
+                summary.examples.saturating_sub(last.examples.saturating_sub(self.local_examples))
+            }),
             coupled_steps: self.history().script.coupled_steps,
             overlaps: self.overlaps(),
             setup_bytes: self

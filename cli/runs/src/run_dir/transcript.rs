@@ -26,7 +26,7 @@ pub struct PrintedLine {
     /// When the script printed it or the launcher received it, in microseconds since 1970.
     pub at_us: u64,
     pub text: String,
-    /// What Python prints after it has joined appears twice: first from the script, with this field, then from the pipe.
+    /// What Python prints after it has imported Windlass appears twice: first from the script, with this field, then from the pipe.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub script: Option<ScriptPosition>,
 }
@@ -36,8 +36,9 @@ pub struct PrintedLine {
 pub struct ScriptPosition {
     /// The steps or rounds that it had completed, if it could tell.
     pub step: Option<u64>,
-    /// Whether it had received the final parameters.
-    pub is_final: bool,
+    /// The examples of its local steps since then.
+    #[serde(default)]
+    pub local_examples: u64,
 }
 
 impl PrintedLine {
@@ -61,7 +62,7 @@ pub fn read(run: &Path, mut visit: impl FnMut(PrintedLine)) {
 /// The transcript of a run in progress.
 #[derive(Clone, Debug)]
 pub struct Transcript {
-    path: PathBuf,
+    pub path: PathBuf,
     /// Notified after each line.
     pub printed: Arc<Notify>,
     /// Why a line is missing, if one is.
@@ -70,7 +71,9 @@ pub struct Transcript {
 
 impl Transcript {
     pub fn new(run: &Path) -> Self {
-        Self { path: run.join(FILE), printed: Arc::default(), failure: Arc::default() }
+        // A script may change its working directory.
+        let path = std::path::absolute(run).unwrap_or_else(|_| run.to_owned()).join(FILE);
+        Self { path, printed: Arc::default(), failure: Arc::default() }
     }
 
     /// A writer for one output stream of one process.

@@ -63,6 +63,8 @@ pub(super) use spool::Spool;
 const SOCKET_VARIABLE: &str = "WINDLASS";
 /// The environment variable that names the file in which scripts list the modules that they import.
 pub(super) const MODULES_VARIABLE: &str = "WINDLASS_MODULES_FILE";
+/// The environment variable that names the transcript, to which rank 0 appends its lines with their steps.
+const PRINTED_VARIABLE: &str = "WINDLASS_PRINTED_FILE";
 /// The environment variable that holds the run's seed.
 const SEED_VARIABLE: &str = "WINDLASS_SEED";
 /// The environment variable that holds a part of the worker's [`Hello`].
@@ -350,13 +352,16 @@ impl Script {
         environment.extend(unset.map(|(name, value)| (name.into(), value.to_string().into())));
         let command = self.command_on(host.as_ref())?;
         let is_first = role == Role::Worker(WorkerId(0));
+        let transcript = self.transcript.clone().filter(|_| is_first);
+        let printed = transcript.iter().filter(|_| host.is_none());
+        environment.extend(printed.map(|it| (PRINTED_VARIABLE.into(), it.path.clone().into())));
         let (file, arguments) = command.split_first().expect("a command is not empty");
         let program = Program {
             file: file.into(),
             arguments: arguments.to_vec(),
             environment,
             echoes_output: is_first,
-            transcript: self.transcript.clone().filter(|_| is_first),
+            transcript,
             host,
             own_host: options.cluster.as_ref().map(|cluster| cluster.own_name().to_owned()),
             socket: Some(socket.to_owned()),

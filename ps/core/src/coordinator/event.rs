@@ -103,6 +103,8 @@ pub enum Event {
         session: SessionId,
         /// The steps or rounds that the worker has completed.
         step: Step,
+        /// The examples of its local steps since then.
+        local_examples: u64,
         /// The name and value of each metric.
         metrics: Vec<(String, f64)>,
     },
@@ -291,6 +293,8 @@ pub enum Effect {
         worker: WorkerId,
         /// The step that the worker last reported.
         step: Step,
+        /// The examples of its local steps since then.
+        local_examples: u64,
         /// The name and value of each metric.
         metrics: Vec<(String, f64)>,
     },

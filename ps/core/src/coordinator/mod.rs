@@ -374,7 +374,9 @@ impl Coordinator {
                 self.on_heartbeat(now, session, (step, local_steps), traffic, out)
             }
             Event::ResultArriving => self.completion.extend_collection(now),
-            Event::Metrics { session, step, metrics } => self.on_worker_metrics(session, step, metrics, out),
+            Event::Metrics { session, step, local_examples, metrics } => {
+                self.on_worker_metrics(session, step, local_examples, metrics, out)
+            }
             Event::WorkerExited { session, worker, process, exit_reason } => {
                 self.on_worker_exited(now, session, worker, process, &exit_reason, out)
             }

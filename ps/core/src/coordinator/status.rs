@@ -108,6 +108,7 @@ impl Coordinator {
         &mut self,
         session: SessionId,
         step: Step,
+        local_examples: u64,
         metrics: Vec<(String, f64)>,
         out: &mut Vec<Effect>,
     ) {
@@ -118,7 +119,7 @@ impl Coordinator {
         while worker.metrics.len() > METRICS_MAX {
             worker.metrics.pop_last();
         }
-        out.push(Effect::Metrics { worker: id, step, metrics });
+        out.push(Effect::Metrics { worker: id, step, local_examples, metrics });
     }
 
     /// The status of the run at the time of the last event.

@@ -30,9 +30,9 @@ impl CoordinatorThread {
                 tracing::info!(%worker, description, membership = self.core.membership().0, "membership");
                 self.log_event(LoggedEvent::Membership { worker, what: description });
             }
-            Effect::Metrics { worker, step, metrics } => {
+            Effect::Metrics { worker, step, local_examples, metrics } => {
                 let metrics = metrics.into_iter().collect();
-                self.log_event(LoggedEvent::Metrics { worker, step, metrics });
+                self.log_event(LoggedEvent::Metrics { worker, step, local_examples, metrics });
                 if self.plan.study.is_none() {
                     self.traffic.request();
                 }

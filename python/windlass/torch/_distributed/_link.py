@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 import torch.distributed as dist
 
 from ..._errors import with_hint
+from ..._runtime import _printed
 from ..._runtime._launcher import Launcher
 from ..._windlass import Client, Group, Refused, RolledBack, RunEnded
 from ._checkpoints import wait_for_saves
@@ -111,7 +112,7 @@ class Link:
                 self.client.define_model(variables)
         if not self.client.watch():
             raise RunEnded("the run has ended")
-        self.client = self.launcher.client = self._rejoin()
+        self.client = self.launcher.client = _printed.client = self._rejoin()
         if self.client.model_revision() != revision + 1:
             self.launcher.restart()
         self.is_reconnecting = False
