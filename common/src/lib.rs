@@ -16,6 +16,7 @@ pub mod exit;
 pub mod ids;
 pub mod kernels;
 pub mod layout;
+pub mod look_ahead;
 pub mod metric;
 pub mod optimizer;
 pub mod placement;

@@ -43,7 +43,7 @@ fn cache_key(plan: &Plan, cores: usize) -> String {
         cluster.workers,
         training.compute_threads,
         cluster.shards(),
-        plan.optimizer,
+        plan.server_optimizer(),
         codecs.push,
         codecs.pull
     )

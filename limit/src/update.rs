@@ -50,7 +50,7 @@ impl Stores {
                 layout,
                 &placement,
                 ShardId(shard),
-                plan.optimizer,
+                plan.server_optimizer(),
                 plan.seed,
                 Cadence::Never,
             );

@@ -9,6 +9,7 @@ mod errors;
 mod federated;
 mod group;
 mod lent;
+mod look_ahead;
 mod parameters;
 mod partition;
 mod progress;
@@ -34,6 +35,7 @@ mod _windlass {
         embedding::{LocalTable, ServerTables, sum_duplicates},
         errors::{Refused, RolledBack, RunEnded, StudyComplete, WindlassError},
         group::{Group, Residuals},
+        look_ahead::LookAhead,
         partition::partition_examples,
     };
 

@@ -86,6 +86,11 @@ impl Client {
         })
     }
 
+    /// Waits until the other workers have ended this epoch too.
+    fn await_epoch(&self, py: Python<'_>, epoch: u64) -> PyResult<()> {
+        self.wait(py, |client| client.await_epoch(epoch))
+    }
+
     /// Records that the workers train on the same batches.
     fn report_identical_batches(&self, py: Python<'_>) -> PyResult<()> {
         self.call(py, |joined| joined.client.reach(Milestone::IdenticalBatches))

@@ -18,6 +18,7 @@ pub mod hashed;
 pub mod loading;
 pub mod observer;
 mod overlap;
+mod own_optimizer;
 mod pipelined;
 mod progress;
 mod recommender;

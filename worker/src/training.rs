@@ -27,6 +27,7 @@ use crate::emulation::Emulation;
 use crate::federated::{self, DenseClients, LocalTraining, Validator};
 use crate::models::{self, Batch, Model};
 use crate::overlap::{OverlapState, OverlappedStep, StepGradient};
+use crate::own_optimizer::OwnOptimizer;
 use crate::progress::Progress;
 use crate::{hashed, pipelined, recommender};
 
@@ -198,10 +199,13 @@ fn is_elastic(plan: &Plan) -> bool {
 /// Runs the training loop that matches the plan's mode. There is a `validator` if this worker is a site in a study.
 fn run_training_loop(
     client: &mut BlockingClient,
-    model: Box<dyn Model>,
+    mut model: Box<dyn Model>,
     data: PartitionedDataset,
     validator: Option<Validator>,
 ) -> Result<WorkerReport, Failure> {
+    if client.plan().has_optimizer_on_workers() {
+        model = Box::new(OwnOptimizer::new(model, client.plan()));
+    }
     match client.plan().mode.local().copied() {
         Some(work) => {
             let clients = DenseClients { model, data, training: LocalTraining::default() };

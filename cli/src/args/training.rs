@@ -76,7 +76,11 @@ pub(crate) struct ModeFlags {
     /// Pushes per step in fedbuff, softsync and batchsync [default: --workers]
     #[arg(long, value_name = "N")]
     pub(crate) buffer: Option<u32>,
-    /// How to scale down stale pushes [default: polynomial in fedbuff and fedasync, otherwise none]
+    /// How to correct stale pushes [default: look-ahead in async and ssp, polynomial in fedbuff and fedasync]
+    ///
+    /// With look-ahead, each worker runs the optimizer, shortens the steps that have momentum, and keeps the servers
+    /// slightly ahead. It is the default for scripts that run their own optimizer, and for built-in dense models with
+    /// momentum or Adam. Otherwise the default is none, which applies every push at full size.
     ///
     /// For a push with staleness t, inverse divides the learning rate by max(1, t). polynomial:E multiplies it
     /// by (1 + t)^-E, where E defaults to 0.5. hinge:A:B divides it by A (t - B) + 1 once t exceeds B.

@@ -82,7 +82,7 @@ impl MemoryFloor {
     /// If the plan's model is invalid.
     pub(crate) fn of(plan: &Plan, script: Option<&ModelSpec>) -> Outcome<Self> {
         let model = 4 * plan.layout().or_exit(Exit::Usage)?.total();
-        let (cluster, state) = (&plan.cluster, plan.optimizer.state_vectors() as u64);
+        let (cluster, state) = (&plan.cluster, plan.server_optimizer().state_vectors() as u64);
         let stored = (1 + state) * u64::from(1 + cluster.replicas);
         // Besides what they store, the servers hold a publication or the pushes of one step.
         let copies = match plan.mode {
@@ -107,7 +107,7 @@ impl MemoryFloor {
 
 /// How many times a server may hold its share of the model.
 fn on_server(plan: &Plan, model: u64) -> u64 {
-    let state = plan.optimizer.state_vectors() as u64;
+    let state = plan.server_optimizer().state_vectors() as u64;
     let has_checkpoints = plan.checkpoints.every != Cadence::Never;
     let parameters = if has_checkpoints { 3 + 2 * state } else { 2 + state };
     let residuals = if has_checkpoints { plan.residuals_max() } else { 0 };
@@ -153,7 +153,10 @@ fn on_worker(plan: &Plan) -> u64 {
         mode if mode.local().is_some() => u64::from(plan.clients.count).div_ceil(workers) + 2,
         _ => 3,
     };
-    parameters + residuals
+    // A gradient and the previous step, besides the optimizer's state.
+    let optimizer =
+        if plan.has_optimizer_on_workers() { 2 + plan.optimizer.state_vectors() as u64 } else { 0 };
+    parameters + residuals + optimizer
 }
 
 impl fmt::Display for Memory {

@@ -3,7 +3,7 @@
 use windlass_common::exit::Exit;
 use windlass_common::plan::{
     Aggregation, CUSTOM_MODEL, Cluster, Codecs, Data, FORMAT, Membership, Mode, Model, Partition, Plan,
-    Sampler, Schema, StaleGradientPolicy, SyncInterval, Training, WORKERS_MAX,
+    Sampler, Schema, ShareStrategy, StaleGradientPolicy, SyncInterval, Training, WORKERS_MAX,
 };
 use windlass_common::schedule::{Schedule, ScheduleShape};
 use windlass_process::{Failure, OrExit, Outcome};
@@ -50,6 +50,10 @@ impl RunConfig {
         let is_script = self.workload.script().is_some();
         let plan = self.skeleton(name, is_script.then_some(&placeholder))?;
         let mut checked = plan.clone();
+        if is_script && checked.looks_ahead() {
+            // Only the script knows whether it runs its own optimizer.
+            checked.training.share = Some(ShareStrategy::Updates);
+        }
         if let Mode::Fedavg(fedavg) = &mut checked.mode {
             if is_script {
                 // Only the script knows how many clients there are to select from.
@@ -184,6 +188,9 @@ impl RunConfig {
         plan.aggregator.rule = self.custom_rule(script)?;
         privacy::draft(settings.privacy, &self.given, &mut plan)?;
         self.draft_family(&mut plan)?;
+        if !self.given.has(Flag::StalenessScaling) {
+            plan.look_ahead_if_useful();
+        }
         Ok(plan)
     }
 

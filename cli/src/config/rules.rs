@@ -422,10 +422,8 @@ fn same_optimizer(config: &RunConfig, plan: &Plan) -> bool {
 }
 
 fn same_scaling(config: &RunConfig, plan: &Plan) -> bool {
-    use Mode::{Async, Fedasync, Fedbuff, Softsync, Ssp};
-    let wanted = config.staleness_scaling();
-    matches!(plan.mode, Async { scaling, .. } | Ssp { scaling, .. } | Softsync { scaling, .. } | Fedbuff { scaling, .. }
-        | Fedasync { scaling, .. } if scaling == wanted)
+    let is_default = !config.given.has(Flag::StalenessScaling) && plan.looks_ahead();
+    is_default || plan.mode.scaling() == Some(config.staleness_scaling())
 }
 
 fn same_model(config: &RunConfig, plan: &Plan) -> bool {

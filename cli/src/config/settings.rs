@@ -42,7 +42,7 @@ impl RunConfig {
         }
     }
 
-    /// FedBuff and FedAsync scale down stale pushes by default.
+    /// FedBuff and FedAsync scale down stale pushes by default. Whether async and ssp look ahead depends on the model.
     pub(super) fn staleness_scaling(&self) -> StalenessScaling {
         let mode = &self.settings.mode;
         mode.staleness_scaling.unwrap_or(match mode.name.is_federated() {

@@ -58,6 +58,44 @@ fn the_table_covers_exactly_the_flags_that_go_into_a_plan() {
 }
 
 #[test]
+fn workers_look_ahead_by_default_if_they_can_run_an_optimizer_with_momentum() {
+    for (flags, expected) in [
+        ("--mode async --optimizer adam", true),
+        ("--mode ssp --optimizer nesterov", true),
+        ("--mode async", false),
+        ("--mode async --optimizer adam --workers 1", false),
+        ("--mode async --optimizer adam --staleness-scaling none", false),
+        ("--mode async --optimizer adam --compensate 0.1", false),
+        ("--mode softsync --optimizer adam", false),
+    ] {
+        let plan = config(flags).draft("run").unwrap();
+        assert_eq!(
+            (plan.looks_ahead(), plan.server_optimizer() != plan.optimizer),
+            (expected, expected),
+            "{flags}"
+        );
+    }
+    for flags in ["--mode async", "--mode softsync --optimizer adam", "--mode async --model logistic"] {
+        let error = usage_error(config(&format!("{flags} --staleness-scaling look-ahead")).draft("run"));
+        assert!(error.contains("look-ahead"), "{error}");
+    }
+}
+
+#[test]
+fn a_resumed_run_keeps_its_rule_for_stale_steps() {
+    for rule in ["none", "look-ahead"] {
+        let before = config(&format!("--mode async --optimizer adam --staleness-scaling {rule}"))
+            .draft("run")
+            .unwrap();
+        assert_eq!(config("--resume run").resumed_draft(&before).unwrap().mode, before.mode);
+        assert_eq!(
+            config("--resume run --staleness-scaling none").resumed_draft(&before).is_ok(),
+            rule == "none"
+        );
+    }
+}
+
+#[test]
 fn a_server_has_a_shard_for_each_mebibyte_by_default_unless_the_script_averages() {
     let shards = |flags: &str, share, elements| {
         let spec = ModelSpec { share: Some(share), ..script(elements) };

@@ -173,6 +173,15 @@ impl Optimizer {
         }
     }
 
+    /// Returns the momentum of an optimizer that a worker can run in the servers' place.
+    pub fn momentum(&self) -> Option<f64> {
+        match *self {
+            Self::Momentum(Momentum { mu, .. }) | Self::Nesterov(Momentum { mu, .. }) => Some(mu),
+            Self::Adam(Adam { beta1, .. }) | Self::Adamw(Adamw { beta1, .. }) => Some(beta1),
+            _ => None,
+        }
+    }
+
     /// Returns the names of the optimizer's state vectors, as used in checkpoints.
     pub fn state_names(&self) -> &'static [&'static str] {
         match self {

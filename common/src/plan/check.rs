@@ -63,6 +63,7 @@ impl Plan {
         self.check_privacy()?;
         self.check_topology()?;
         self.check_share()?;
+        self.check_look_ahead()?;
         if let Mode::Sync { backup } = self.mode
             && backup >= cluster.workers
         {

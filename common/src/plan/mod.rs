@@ -15,6 +15,7 @@ mod folding;
 mod hashed;
 mod heterogeneity;
 mod log;
+mod look_ahead;
 mod mode;
 mod partition;
 mod privacy;
@@ -72,7 +73,7 @@ use crate::schedule::Schedule;
 use crate::text::is_default;
 
 /// The current version of the plan's file format.
-pub const FORMAT: u32 = 13;
+pub const FORMAT: u32 = 14;
 /// The oldest plan format that can be read.
 ///
 /// A plan is never upgraded. A plan without a schema does not gain one, and its data is read in the same way

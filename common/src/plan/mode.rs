@@ -117,12 +117,15 @@ pub enum StaleGradientPolicy {
 
 /// A function that scales a push's learning rate according to its staleness tau.
 ///
-/// In flags and TOML, it is `none`, `inverse`, `polynomial`, `polynomial:0.5` or `hinge:10:4`.
+/// In flags and TOML, it is `none`, `look-ahead`, `inverse`, `polynomial`, `polynomial:0.5` or `hinge:10:4`.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub enum StalenessScaling {
     /// Leaves the learning rate unchanged.
     #[default]
     None,
+    /// Leaves the learning rate unchanged, because each worker runs the optimizer and
+    /// [corrects its steps](crate::look_ahead).
+    LookAhead,
     /// Divides the learning rate by max(1, tau) (Zhang et al. 2015, "Staleness-aware Async-SGD").
     Inverse,
     /// Multiplies the learning rate by (1 + tau)^(-exponent) (Xie et al. 2019, "Asynchronous Federated
@@ -151,7 +154,7 @@ impl StalenessScaling {
     pub fn factor(self, staleness: u64) -> f32 {
         let tau = staleness as f64;
         let factor = match self {
-            Self::None => 1.0,
+            Self::None | Self::LookAhead => 1.0,
             Self::Inverse => 1.0 / tau.max(1.0),
             Self::Polynomial { exponent } => libm::pow(1.0 + tau, -exponent),
             Self::Hinge { b, .. } if tau <= b => 1.0,
@@ -172,12 +175,13 @@ impl FromStr for StalenessScaling {
         let parts: Vec<&str> = text.trim().split(':').collect();
         match parts[..] {
             ["none"] => Ok(Self::None),
+            ["look-ahead"] => Ok(Self::LookAhead),
             ["inverse"] => Ok(Self::Inverse),
             ["polynomial"] => Ok(Self::Polynomial { exponent: POLYNOMIAL_EXPONENT }),
             ["polynomial", exponent] => Ok(Self::Polynomial { exponent: number(exponent, 100.0)? }),
             ["hinge", a, b] => Ok(Self::Hinge { a: number(a, 1e6)?, b: number(b, 1e6)? }),
             _ => Err(format!(
-                "unknown staleness scaling {text:?}; hint: use none, inverse, polynomial:0.5 or hinge:10:4"
+                "unknown staleness scaling {text:?}; hint: use none, inverse, look-ahead, polynomial:0.5 or hinge:10:4"
             )),
         }
     }
@@ -188,6 +192,7 @@ impl fmt::Display for StalenessScaling {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::None => f.write_str("none"),
+            Self::LookAhead => f.write_str("look-ahead"),
             Self::Inverse => f.write_str("inverse"),
             Self::Polynomial { exponent } => write!(f, "polynomial:{exponent}"),
             Self::Hinge { a, b } => write!(f, "hinge:{a}:{b}"),
@@ -202,6 +207,18 @@ written_as_text!(StalenessScaling);
 pub const COMPENSATED_WORKERS_MAX: u32 = 256;
 
 impl Mode {
+    /// Returns how stale pushes are scaled, or `None` if the mode has none.
+    pub fn scaling(&self) -> Option<StalenessScaling> {
+        match *self {
+            Self::Async { scaling, .. }
+            | Self::Ssp { scaling, .. }
+            | Self::Softsync { scaling, .. }
+            | Self::Fedbuff { scaling, .. }
+            | Self::Fedasync { scaling, .. } => Some(scaling),
+            Self::Sync { .. } | Self::Fedavg(_) => None,
+        }
+    }
+
     /// Returns the lambda for delay compensation, or `None` if the mode does not compensate or lambda is 0.
     pub fn compensation(&self) -> Option<f32> {
         match self {

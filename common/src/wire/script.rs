@@ -41,6 +41,9 @@ pub enum ControlRequest {
     Validated { round: Option<u64>, examples: u64, metrics: Vec<(String, f64)>, coverage: Option<u32> },
     /// Logs a milestone. The worker waits for the reply, so the logged time precedes whatever it does next.
     Reached(Milestone),
+    /// The worker has pushed the last step of this epoch, and asks whether the others have too. It repeats the
+    /// request until they have.
+    EndEpoch { epoch: u64 },
 }
 
 /// Selects the data that a worker fetches from a shard.
@@ -86,6 +89,8 @@ pub enum ControlResponse {
     Recorded,
     /// The latest value of each worker, by rank.
     Posts(Vec<Option<Vec<u8>>>),
+    /// Whether the worker may begin its next epoch.
+    EpochOver(bool),
 }
 
 /// The stage of a run.

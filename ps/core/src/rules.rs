@@ -231,7 +231,7 @@ impl ReleaseRule {
 /// result is rounded only once. The other scalings multiply by their factor.
 pub fn scaled_learning_rate(scaling: StalenessScaling, learning_rate: f32, staleness: u64) -> f32 {
     match scaling {
-        StalenessScaling::None => learning_rate,
+        StalenessScaling::None | StalenessScaling::LookAhead => learning_rate,
         StalenessScaling::Inverse => learning_rate / staleness.max(1) as f32,
         StalenessScaling::Polynomial { .. } | StalenessScaling::Hinge { .. } => {
             learning_rate * scaling.factor(staleness)

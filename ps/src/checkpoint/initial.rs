@@ -77,13 +77,13 @@ pub fn write_initial_checkpoint(
     };
     let (layout, placement) = (plan.layout()?, plan.placement()?);
     // All elements start with the same optimizer state.
-    let fresh = OptimizerState::new(&plan.optimizer, 1);
+    let fresh = OptimizerState::new(&plan.server_optimizer(), 1);
     let mut files = Vec::new();
     for id in (0..placement.shards()).map(ShardId) {
         let parts = placement.of_shard(id).iter().map(|slice| {
             let start = layout.range(slice.variable).start as u64 + slice.start;
             let parameters = parameters.slice(4 * start..4 * (start + slice.len));
-            let states = plan.optimizer.state_names().iter().zip(&fresh.vectors);
+            let states = plan.server_optimizer().state_names().iter().zip(&fresh.vectors);
             let states = states
                 .map(|(&name, vector)| (name, ByteSource::Repeated { value: vector[0], count: slice.len }));
             let reference = Patch::for_codec(plan.codecs.pull).map(|_| (REFERENCE_STATE_NAME, parameters));

@@ -128,7 +128,7 @@ pub(crate) fn read_shard_image(
     let checkpoint = Checkpoint::open(store, number).with_context(error_context)?;
     let ManifestState { mut shards, .. } = read_manifest_state(&checkpoint, plan)?;
     let (layout, placement) = (plan.layout()?, plan.placement()?);
-    let mut names = plan.optimizer.state_names().to_vec();
+    let mut names = plan.server_optimizer().state_names().to_vec();
     let has_reference = Patch::for_codec(plan.codecs.pull).is_some();
     names.extend(has_reference.then_some(REFERENCE_STATE_NAME));
     let slices = placement.of_shard(shard);

@@ -85,7 +85,7 @@ impl CheckpointWriter {
     pub(crate) fn start(store: Arc<dyn Store>, plan: &Plan, shards: usize) -> anyhow::Result<Self> {
         let (jobs, queue) = channel::bounded::<WriteJob>(QUEUED_PER_SHARD_MAX * shards.max(1) + 1);
         let (layout, placement) = (plan.layout()?, plan.placement()?);
-        let state_names = plan.optimizer.state_names();
+        let state_names = plan.server_optimizer().state_names();
         let mut writer = WriterThread { store, layout, placement, state_names, pruner: Pruner::default() };
         let run = move || queue.iter().for_each(|job| job(Ok(&mut writer)));
         thread::Builder::new().name("checkpoint_writer".into()).spawn(run)?;

@@ -75,7 +75,7 @@ impl StandbyHandle {
     fn floats_max(&self) -> u64 {
         let reference = u64::from(Patch::for_codec(self.plan.codecs.pull).is_some());
         self.push_reader.shape.parameter_count()
-            * (2 + reference + self.plan.optimizer.state_names().len() as u64)
+            * (2 + reference + self.plan.server_optimizer().state_names().len() as u64)
     }
 
     /// Registers a newly opened stream. Returns false if a newer stream already exists.

@@ -112,6 +112,11 @@ class Progress:
         return self._loops[-1] if self._loops and self._loops[-1].is_running else None
 
     @property
+    def trained_epochs(self) -> int:
+        """The epochs so far, except those in which the script has only inspected or evaluated the data."""
+        return self._epochs - len(self._untrained)
+
+    @property
     def is_tracked(self) -> bool:
         """Whether the script is in a loop or an epoch, so that its position is known."""
         return self.loop is not None or bool(self._cursors)

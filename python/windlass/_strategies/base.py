@@ -49,6 +49,8 @@ class Strategy(abc.ABC):
         self.take_unreported: Callable[[], int] = lambda: 0
         # Evaluates the replica on held-out data, in federated modes.
         self.validate: Callable[[], Any] | None = None
+        # The momentum of each optimizer that has stepped, by its `id`, or None if it is unknown.
+        self.momenta: dict[int, float | None] = {}
         self.is_finished = False
         # Whether the script may hold gradients for its next step. No checkpoint or snapshot has those.
         self.is_in_step = False

@@ -19,6 +19,7 @@ def choose(
     average_obstacle: str | None,
     gradients_obstacle: str | None,
     overlap_obstacle: str | None = "it requires a PyTorch script",
+    prefers_gradients: bool = False,
 ) -> str:
     """Returns "average", "gradients" or "updates".
 
@@ -28,6 +29,7 @@ def choose(
         average_obstacle: Why the script cannot average its gradients, or None if it can.
         gradients_obstacle: Why the servers cannot run the script's optimizer, or None if they can.
         overlap_obstacle: Why gradients cannot be pushed during the backward pass, or None if they can.
+        prefers_gradients: Whether the script has embedding tables, or has asked to overlap its pushes.
 
     Raises:
         Refused: If the requested strategy, or that of a run that resumes, or `--overlap` is impossible.
@@ -48,6 +50,10 @@ def choose(
         if obstacle := overlap_obstacle or gradients_obstacle or other_share:
             raise refused(f"`--overlap` is not possible: {obstacle}", hint=USE_IN_FLIGHT)
     if share is None:
+        needs_servers = prefers_gradients or launcher.overlap_request == "required"
+        if launcher.mode in ("async", "ssp") and not needs_servers:
+            # One optimizer on the servers is far less robust to staleness than one on each worker.
+            return "updates"
         return next(name for name, obstacle in obstacles.items() if obstacle is None)
     if (obstacle := obstacles[share]) is not None:
         hint = f'remove share="{share}" from join()' if requested == share else "start a new run"

@@ -2,6 +2,7 @@
 
 import functools
 import math
+import threading
 from collections.abc import Sequence
 
 import numpy as np
@@ -31,6 +32,9 @@ class Pushing(Finishing):
         # The examples that the next push reports, if they are not also its weight.
         self._pushed_work: int | None = None
         self._background_push: BackgroundPush | None = None
+        # The last epoch at whose end this worker has waited, and its steps then.
+        self._awaited_epoch = self._awaited_steps = 0
+        self._stepping_thread = threading.get_ident()
         if self.launcher.syncs_in_background:
             self.client.compute_ahead()
 
@@ -87,6 +91,7 @@ class Pushing(Finishing):
 
     def before_step(self) -> None:
         super().before_step()
+        self._stepping_thread = threading.get_ident()
         if self._is_catching_up and self.has_loaded_weights:
             self._catch_up()
         self._is_catching_up = False
@@ -99,6 +104,41 @@ class Pushing(Finishing):
             self._return_to_pulled()
             self._undo_further_steps()
         self._assign_loaded_weights()
+
+    def end_batches(self) -> None:
+        super().end_batches()
+        self._await_batches()
+
+    def _await_batches(self) -> None:
+        # A thread that prefetches batches must not change the model, and a copy changes only within a step.
+        if threading.get_ident() == self._stepping_thread and not self.replica.is_copy:
+            self.await_epoch()
+
+    def await_epoch(self) -> None:
+        """In async and ssp, waits until all workers have pushed this epoch, and loads the result."""
+        link, progress = self.launcher, self.progress
+        if link.mode not in ("async", "ssp") or link.takes_local_steps or link.is_private:
+            return
+        if progress.steps == self._awaited_steps or progress.target is not None or self.is_over:
+            return
+        self._awaited_epoch = max(self._awaited_epoch + 1, progress.trained_epochs)
+        self._awaited_steps = progress.steps
+        self._push_epoch()
+        if self.is_over or self._has_no_more_steps:
+            return
+        self.client.await_epoch(self._awaited_epoch)
+        if not self.has_loaded_weights:
+            self._pull_again()
+
+    def _push_epoch(self) -> None:
+        """Completes the pushes of all steps so far, so that training can continue from the reply."""
+        self._push_remainder()
+
+    def _pull_again(self) -> None:
+        self.client.forget_pull()
+        self._record_step(self.client.pull(self.values))
+        self._return_to_pulled()
+        self._stop_if_asked()
 
     def _counted(self, examples: int) -> int:
         """Within an epoch, a step without examples repeats a batch. Elsewhere, its batch is unknown."""

@@ -54,6 +54,7 @@ class Updates(Pushing):
         )
         checks_first = replica.is_copy and not self._takes_local_steps
         self._spikes = None if is_plain_average or launcher.size == 1 else SpikeCheck(checks_first)
+        self._look_ahead = self.client.look_ahead()
         self._edits = RoundEdits(launcher, replica)
         # The current epoch of a plain loop, if its round includes the code after the batches.
         self._body: EpochBody | None = None
@@ -167,6 +168,8 @@ class Updates(Pushing):
 
     def weights_loaded(self, names: Collection[str] | None = None) -> None:
         super().weights_loaded(names)
+        if self._look_ahead is not None and (names is None or self.variables.places.keys() <= set(names)):
+            self._look_ahead.forget_step()
         if self._follows_batches:
             self._has_loaded_in_round = True
         elif not self._is_catching_up:
@@ -254,6 +257,28 @@ class Updates(Pushing):
             self.end_epoch()
         elif self._pushed_steps > earlier and (self.launcher.is_private or not self._local_steps):
             self._edits.on_update_sent(self._place)
+        self._await_batches()
+
+    def _push_epoch(self) -> None:
+        if self._local_steps and not self.has_loaded_weights:
+            self._synchronize(is_last=True)
+        elif self._background_push is not None and self.has_loaded_weights:
+            self._wait_for_background_push()
+        elif self._background_push is not None:
+            self._notice_edits()
+            self._merge_background_reply(self._constants.pack(self._constants.spare(self._sent)))
+
+    def _pull_again(self) -> None:
+        # What the script has changed since its last step, such as by clamping, belongs to its next update.
+        self._notice_edits()
+        ignored = {*self._protected_names(), *self.variables.statistics}
+        base = self._constants.views(self.base, without=ignored)
+        edits = {n: a - base[n] for n, a in self.replica.read(base).items() if not np.array_equal(a, base[n])}
+        super()._pull_again()
+        if edits:
+            self.replica.write(
+                {name: array + edits[name] for name, array in self.replica.read(edits).items()}
+            )
 
     def _end_body(self) -> None:
         if self._local_steps and not (self.is_over or self.is_finished):
@@ -317,6 +342,7 @@ class Updates(Pushing):
         self._compute_delta(local)
         if self._spikes is not None:
             self._spikes.on_update(self._update_norm())
+        self._correct_delta()
         self._before_push()
         examples, self._local_steps, self._local_examples = self._local_examples, 0, 0
         self._epoch_ends.clear()
@@ -344,6 +370,18 @@ class Updates(Pushing):
         else:
             # The update is discarded, but no pull would repair these.
             self.replica.write(self._local_tensors.read())
+
+    def _correct_delta(self) -> None:
+        if self._look_ahead is not None:
+            untrained = {*self._frozen, *self.variables.statistics}
+            spans = [
+                (at.start, at.stop) for name, at in self._constants.moving.items() if name not in untrained
+            ]
+            known = [momentum for momentum in self.momenta.values() if momentum is not None]
+            momentum = max(known) if known and len(known) == len(self.momenta) else None
+            self._look_ahead.correct(
+                self._delta, spans, max(0, self.progress.steps - self._local_steps), momentum
+            )
 
     def _update_norm(self) -> float:
         ignored = {*self._frozen, *self.variables.statistics}

@@ -154,6 +154,7 @@ class _Fit:
             validate=(lambda: _validation.evaluate(replica, fit)) if validates else None,
             local=local,
         )
+        strategy.momenta = {id(optimizer): _momentum_of(optimizer) for optimizer in replica.optimizers}
         strategy.prepare()
         replica.diverge_seeds(link.rank)
         _preprocessing.reload_normalization(model)
@@ -338,3 +339,9 @@ class _Fit:
         if self._trained_digest not in (None, self._digest()):
             self._strategy.weights_loaded()
         self._strategy.finish()
+
+
+def _momentum_of(optimizer: Any) -> float | None:
+    optimizer = getattr(optimizer, "inner_optimizer", optimizer)
+    momentum = getattr(optimizer, "beta_1", getattr(optimizer, "momentum", None))
+    return momentum if isinstance(momentum, (int, float)) else None

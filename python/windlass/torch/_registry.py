@@ -68,3 +68,9 @@ def scan(kinds: type | tuple[type, ...]) -> list[Any]:
     """Searches the whole heap for objects of these kinds."""
     # isinstance would wake up lazy proxies.
     return [value for value in gc.get_objects() if issubclass(type(value), kinds)]
+
+
+def momentum_of(optimizer: torch.optim.Optimizer) -> float | None:
+    """Returns the largest momentum or beta1 in an optimizer's groups, or None if a group has neither."""
+    found = [(group.get("betas") or [group.get("momentum")])[0] for group in optimizer.param_groups]
+    return max(found, default=None) if all(isinstance(value, (int, float)) for value in found) else None

@@ -199,7 +199,7 @@ fn assert_images_match_replay(
 pub(super) fn scale_by_staleness(scaling: StalenessScaling, learning_rate: f32, staleness: u64) -> f32 {
     match scaling {
         StalenessScaling::Inverse if staleness > 1 => learning_rate / staleness as f32,
-        StalenessScaling::None | StalenessScaling::Inverse => learning_rate,
+        StalenessScaling::None | StalenessScaling::LookAhead | StalenessScaling::Inverse => learning_rate,
         other => learning_rate * other.factor(staleness),
     }
 }

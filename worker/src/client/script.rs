@@ -351,6 +351,21 @@ impl Client {
         }
     }
 
+    /// Reports that this worker has pushed the last step of an epoch, and waits until the others have too.
+    ///
+    /// # Errors
+    /// If the run has ended or rolled back.
+    pub async fn await_epoch(&mut self, epoch: u64) -> Result<(), ClientError> {
+        const POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(5);
+        loop {
+            match self.ask(ControlRequest::EndEpoch { epoch }).await? {
+                ControlResponse::EpochOver(true) => return Ok(()),
+                ControlResponse::EpochOver(false) => tokio::time::sleep(POLL_INTERVAL).await,
+                _ => return Err(ClientError::protocol(COORDINATOR, "it did not answer the end of an epoch")),
+            }
+        }
+    }
+
     /// Has the coordinator log a milestone. The sites of a study may not do this.
     ///
     /// # Errors

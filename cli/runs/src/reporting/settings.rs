@@ -201,7 +201,9 @@ impl List {
                 StalenessScaling::None
             }
         };
-        self.add_unless("staleness-scaling", scaling, StalenessScaling::None);
+        if scaling != StalenessScaling::None || matches!(mode, Mode::Async { .. } | Mode::Ssp { .. }) {
+            self.add("staleness-scaling", scaling);
+        }
         match mode.local() {
             Some(local) if self.is_script => self.add_unless("local-epochs", local.passes, 1),
             Some(local) => self.local_work(local),

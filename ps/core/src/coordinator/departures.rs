@@ -131,12 +131,13 @@ impl Coordinator {
             return;
         }
         let timeout_s = self.plan.cluster.stall_deadline_s;
-        let stalled = self.shard_reports.blocking_workers().find(|(id, since)| {
-            self.workers.get(id).is_some_and(|w| {
-                let since = w.last_step_at.max(w.last_transfer_at).max(*since);
-                !self.is_idle(w) && w.is_ready() && now >= since.plus_seconds(timeout_s)
-            })
-        });
+        let stalled =
+            self.shard_reports.blocking_workers().chain(self.awaited_at_epoch_end()).find(|(id, since)| {
+                self.workers.get(id).is_some_and(|w| {
+                    let since = w.last_step_at.max(w.last_transfer_at).max(*since);
+                    !self.is_idle(w) && w.is_ready() && now >= since.plus_seconds(timeout_s)
+                })
+            });
         let Some((id, _)) = stalled else { return };
         let step = self.workers.get(&id).map_or(Step(0), |w| w.step);
         if self.plan.is_federation() {

@@ -18,6 +18,7 @@ use windlass_common::wire::{
     Body, ClientTask, Member, Phase, Reject, ResumePoint, ShardCommand, Traffic, WorkerReport, WorkerState,
 };
 
+use super::epochs::EpochEnd;
 use super::publishing::PendingPublish;
 use super::{Coordinator, Effect};
 use crate::rules::{self, ApplyRule, RejoinRule};
@@ -50,6 +51,8 @@ pub(crate) struct Worker {
     pub(super) reached_stage: Stage,
     /// The worker's pending barrier request: the request number, and the stage that ends at the barrier.
     pub(super) barrier: Option<(u64, Stage)>,
+    /// The latest epoch that the worker's script has ended.
+    pub(super) epoch_end: Option<EpochEnd>,
     /// The worker's unanswered request to publish its uploaded parameters.
     pub(super) pending_publish: Option<PendingPublish>,
     /// Whether the worker has reported that it cannot take part.
@@ -108,6 +111,7 @@ impl Worker {
             finish_flush: None,
             reached_stage: Stage(0),
             barrier: None,
+            epoch_end: None,
             pending_publish: None,
             has_withdrawn: false,
             pending_admission: None,

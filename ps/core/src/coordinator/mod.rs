@@ -13,6 +13,7 @@ mod averaging;
 mod checkpoints;
 mod completion;
 mod departures;
+mod epochs;
 mod event;
 mod explain;
 mod federated;

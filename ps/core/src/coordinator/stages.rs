@@ -66,6 +66,10 @@ impl Coordinator {
             return;
         };
         match question {
+            ControlRequest::EndEpoch { epoch } => {
+                let answer = ControlResponse::EpochOver(self.end_epoch(id, epoch));
+                self.send_answer(id, request, Ok(answer), out);
+            }
             ControlRequest::Post { key, value } => {
                 let answer = self.post(id, &key, value);
                 self.send_answer(id, request, answer, out);

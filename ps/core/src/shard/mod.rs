@@ -242,8 +242,14 @@ impl<B: PushedGradient> Shard<B> {
     /// If the plan's variables cannot be placed on shards. This cannot happen with a validated plan.
     pub fn new(plan: &Plan, run: RunId, lineage: Lineage, id: ShardId) -> Result<Self, PlanError> {
         let (layout, placement) = (plan.layout()?, plan.placement()?);
-        let store =
-            ParameterStore::new(&layout, &placement, id, plan.optimizer, plan.seed, plan.checkpoints.every);
+        let store = ParameterStore::new(
+            &layout,
+            &placement,
+            id,
+            plan.server_optimizer(),
+            plan.seed,
+            plan.checkpoints.every,
+        );
         let mut shard = Self::with_store(plan, (run, lineage, id), store, None)?;
         shard.retain_snapshot_if_due(&mut Vec::new());
         Ok(shard)
@@ -258,7 +264,8 @@ impl<B: PushedGradient> Shard<B> {
         slices: Vec<SliceState>,
     ) -> Result<Self, PlanError> {
         let references = slices.iter().map(|slice| slice.reference.clone()).collect();
-        let store = ParameterStore::restored(&plan.placement()?, id, plan.optimizer, version, slices);
+        let store =
+            ParameterStore::restored(&plan.placement()?, id, plan.server_optimizer(), version, slices);
         Self::with_store(plan, (run, lineage, id), store, references)
     }
 

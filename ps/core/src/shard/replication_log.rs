@@ -417,7 +417,7 @@ impl<B: PushedGradient> Shard<B> {
         let plan_error = |error: PlanError| ReplicationError::Rejected(error.to_string());
         let shape = ShardShape::new(&plan.placement().map_err(plan_error)?, id, plan.codecs);
         let (floats, state) = split_state(floats, full_state.state)?;
-        let vectors = plan.optimizer.state_names().len();
+        let vectors = plan.server_optimizer().state_names().len();
         let has_reference = Patch::for_codec(plan.codecs.pull).is_some();
         let (parameters, has_previous) = (shape.parameter_count(), full_state.previous.is_some());
         let optional = [has_reference, has_previous, full_state.has_running_sum].map(u64::from);

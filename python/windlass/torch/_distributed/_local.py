@@ -140,6 +140,7 @@ class LocalTrainer(Trainer):
         if self._strategy is None:
             is_pipeline = "torch.distributed.pipelining" in sys.modules and not self.latest
             raise self._unsupported("pipeline parallelism") if is_pipeline else self._no_ddp()
+        self._strategy.momenta[id(optimizer)] = _registry.momentum_of(optimizer)
 
     def _no_ddp(self) -> Exception:
         return refused(
@@ -163,6 +164,9 @@ class LocalTrainer(Trainer):
         if self._strategy is not None:
             self._forget_undone_load()
             self._strategy.count_epoch()
+            # A script that takes one batch from each new iterator has no epochs.
+            if (epoch := self.loaders.trained) is not None and epoch.is_at_last_batch:
+                self._strategy.await_epoch()
 
     def _on_unclear_epoch(self, problem: str) -> None:
         if self.link.launcher.has_epoch_rounds:

@@ -153,6 +153,7 @@ def _start(
         average_obstacle=average_obstacle,
         gradients_obstacle=gradients_obstacle,
         overlap_obstacle="the model has embedding tables" if replica.proxy_owners else None,
+        prefers_gradients=request.overlap or bool(replica.table_modules),
     )
     if request.overlap and share != "gradients":
         warn(

@@ -107,6 +107,7 @@ class Training(TrainingEvents):
         return closure
 
     def after_step(self, optimizer: Optimizer) -> None:
+        self.strategy.momenta[id(optimizer)] = _registry.momentum_of(optimizer)
         if self.steps.on_optimizer_step(optimizer):
             examples, loss = self.steps.take_examples(), self.steps.loss
             if self.privacy is not None:

@@ -155,6 +155,14 @@ impl BlockingClient {
         self.drive_until_interrupted(|client| client.reach(milestone))
     }
 
+    /// The blocking version of [`Client::await_epoch`](crate::client::Client::await_epoch).
+    ///
+    /// # Errors
+    /// The same as for the async version.
+    pub fn await_epoch(&mut self, epoch: u64) -> Result<(), ClientError> {
+        self.drive_until_interrupted(|client| client.await_epoch(epoch))
+    }
+
     /// The blocking version of [`Client::report_step`](crate::client::Client::report_step).
     ///
     /// # Errors
