@@ -19,7 +19,7 @@ use std::ops::Range;
 use multiversion::multiversion;
 
 /// The scale reaches 1 / sqrt(n) within this many steps.
-const RAMP_STEPS: f64 = 100.0;
+const RAMP_STEPS: f64 = 40.0;
 /// How many of its own steps a worker keeps the servers ahead, if its steps are parallel.
 const LEAD_STEPS: f64 = 2.0;
 /// The correction has its full strength from this momentum on.

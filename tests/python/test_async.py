@@ -114,7 +114,7 @@ def corrected_total(steps, momentum=0.9, workers=2):
     total = velocity = growth = lead = 0
     for step in range(steps):
         velocity = momentum * velocity + 0.01
-        scale = min(1, workers**-0.5 * min(1, workers**-0.5 + step / 100) * np.exp(growth))
+        scale = min(1, workers**-0.5 * min(1, workers**-0.5 + step / 40) * np.exp(growth))
         total, lead = total + scale * velocity, 2 * (step >= 2) * scale * velocity
         growth = min(growth + 0.09 * (step >= 1), np.log(workers) / 2)
     return total + lead

@@ -267,6 +267,7 @@ def test_buffers_are_synchronized_and_overlap_is_bitwise_identical(workspace):
     ids=["momentum", "clipping", "accumulation", "unfreezing"],
 )
 def test_changes_that_the_servers_would_miss_are_rejected(workspace, parts, message):
+    parts = {"options": "share='gradients'", **parts}
     stderr = workspace.train(script(**parts), "--workers 1 --mode async", code=5).stderr
     assert re.search(f"{re.escape(message)}.*\nhint: ", stderr)
 

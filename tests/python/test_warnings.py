@@ -147,12 +147,12 @@ TORCH_CASES = {
     "loading on rank 1 in fedavg": (LOADING.format(rank=1), "--mode fedavg", "when worker 0 did not"),
     "unused parameter": (
         "loss_of = lambda x: (x @ model[1].weight.T).mean()\ntrain(join())",
-        "--mode async",
+        "--mode softsync",
         "1.bias has no gradient",
     ),
     "frozen on one worker": (
         "batches = join(); model[0].weight.data.add_(windlass.rank()); train(batches)",
-        "--mode async",
+        "--mode softsync",
         "frozen parameters of worker 1 differ",
     ),
     "few examples in another order": (
@@ -190,14 +190,14 @@ def test_identical_batches_are_recorded_even_if_the_warning_is_silenced(workspac
 
 
 @requires("torch")
-@pytest.mark.parametrize("mode", ["sync", "async"])
+@pytest.mark.parametrize("mode", ["sync", "softsync"])
 def test_an_unchanged_script_gets_hints_that_it_can_follow(workspace, mode):
     body = DROPOUT + "train(loader.dataset.split(4))\noptimizer.state_dict()"
     python, script = workspace.write(TORCH.format(body=body))
     command = f"windlass train --workers 2 --mode {mode}".split()
     errors = workspace.run(*command, "--", python, "-m", "windlass", script).stderr
     assert errors.count("[identical-batches]\nhint: ") == 1 and "join" not in errors and "exact" not in errors
-    if mode == "async":
+    if mode == "softsync":
         assert "[server-optimizer]\nhint: add `--sync-every 1`" in errors
         followed = workspace.run(*command, "--sync-every", 1, "--", python, "-m", "windlass", script)
         assert "[server-optimizer]" not in followed.stderr
