@@ -115,7 +115,7 @@ CASES = {
         AVERAGE, DDP, System("gradients", ASYNC), System("gradients", f"{ASYNC} --overlap")
     ),
     "in-flight": _computing(AVERAGE, System("gradients", IN_FLIGHT), script_flags="--clips"),
-    "in-flight-ddp": _computing(UNCHANGED, System("ddp", IN_FLIGHT)),
+    "in-flight-ddp": _computing(UNCHANGED, System("ddp", f"{IN_FLIGHT} --staleness-scaling none")),
     "four-workers": Case(25, Network(1), workers=4),
     "gradients": Case(25, Network(1), [DDP, GRADIENTS]),
     "two-nodes-other": Case(25, Network(2), [DDP, GRADIENTS, System(flags=BF16)]),

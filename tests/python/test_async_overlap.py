@@ -109,22 +109,25 @@ run.finish()
     ("options", "step"), [("optimizer='sgd'", "run.push([-own], 1, lr=1)"), ("", "run.share([w + own], 1)")]
 )
 def test_pushes_in_flight_respect_the_bound_and_count_once_across_a_restart(workspace, options, step):
-    flags = "--workers 2 --servers 1 --mode ssp --staleness 2 --in-flight 2"
+    flags = "--workers 2 --servers 1 --mode ssp --staleness 2 --in-flight 2 --staleness-scaling none"
     workspace.train(COUNTER.format(options=options, step=step), flags)
     assert workspace.model()["w"].tolist() == [30, 30]
 
 
 @pytest.mark.ci
 @pytest.mark.parametrize(
-    ("before_step", "overlaps", "is_repeated"),
-    [("", True, False), (CLIP.replace("0.1", "1e9"), False, False), (f"if step == 5: {CLIP}", False, True)],
-    ids=["plain", "clipping", "late-clipping"],
+    ("share", "before_step", "overlaps", "is_repeated"),
+    [
+        ("gradients", "", True, False),
+        ("gradients", CLIP.replace("0.1", "1e9"), False, False),
+        ("gradients", f"if step == 5: {CLIP}", False, True),
+        ("auto", "", False, False),
+    ],
+    ids=["plain", "clipping", "late-clipping", "own-optimizer"],
 )
-def test_compare_overlaps_where_the_script_allows_it(workspace, before_step, overlaps, is_repeated):
+def test_compare_overlaps_where_the_script_allows_it(workspace, share, before_step, overlaps, is_repeated):
     flags = "--modes async --workers 1 --no-baselines --metric val_loss:min --out out".split()
-    done = workspace.run(
-        "windlass", "compare", *flags, "--", *workspace.write(script(before_step=before_step))
-    )
+    done = workspace.run("windlass", "compare", *flags, "--", *workspace.write(script(share, before_step)))
     ((run,),) = (row["runs"] for row in workspace.json("out/report.json")["modes"])
     assert (run["overlaps"], "repeating the run without overlap" in done.stderr) == (overlaps, is_repeated)
     assert "Traceback" not in done.stderr

@@ -122,7 +122,7 @@ wait_until(lambda: events().count('"applied"') == 8)
 {finish}
 windlass.log(accuracy=float(run.arrays()[0][0]) * 10)
 """
-    flags = "--modes async --workers 2 --servers 1 --no-baselines --"
+    flags = "--modes async --staleness-scaling none --workers 2 --servers 1 --no-baselines --"
     output, _, runs = compare(workspace, flags, *workspace.write(source), "{run}")
     (point,) = runs["async"]["curve"]
     assert (point["gradient_evaluations"], point["accuracy"]) == (examples, examples / 100)

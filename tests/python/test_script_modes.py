@@ -471,7 +471,7 @@ def test_fedadam_matches_one_process(workspace):
     ids=["edit", "edit-through-data", "second-optimizer", "optimizer-state"],
 )
 def test_sharing_gradients_rejects_what_the_servers_would_miss(workspace, after_step):
-    stderr = error_of(workspace, loop(after_step), "--mode async --workers 1")
+    stderr = error_of(workspace, loop(after_step, "share='gradients'"), "--mode async --workers 1")
     assert re.search(r'\nhint: .*share="updates"', stderr)
 
 
