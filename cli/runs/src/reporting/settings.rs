@@ -108,7 +108,7 @@ pub fn of_run(plan: &Plan, summary: &Summary, initial: Option<&InitialModel>) ->
             false => list.of(SettingKind::Derived).add("rounds", fedavg.rounds),
         }
     }
-    list.of(SettingKind::Training).mode(mode);
+    list.of(SettingKind::Training).mode(plan, mode);
     list.training(plan, training, *codecs);
     list.of(SettingKind::Model).add_some("model", describe_model(plan, initial));
     list.model(model, summary);
@@ -180,7 +180,7 @@ impl List {
         self.add_unless(names[3], *warm_up, 0.0);
     }
 
-    fn mode(&mut self, mode: &Mode) {
+    fn mode(&mut self, plan: &Plan, mode: &Mode) {
         self.add_some("compensate", mode.compensation());
         self.add_unless("in-flight", mode.in_flight(), 1);
         let scaling = match mode {
@@ -201,7 +201,9 @@ impl List {
                 StalenessScaling::None
             }
         };
-        if scaling != StalenessScaling::None || matches!(mode, Mode::Async { .. } | Mode::Ssp { .. }) {
+        // From format 14 on, the default of async and ssp depends on the model, so `none` is worth naming too.
+        let has_choice = plan.format >= 14 && matches!(mode, Mode::Async { .. } | Mode::Ssp { .. });
+        if scaling != StalenessScaling::None || has_choice {
             self.add("staleness-scaling", scaling);
         }
         match mode.local() {
