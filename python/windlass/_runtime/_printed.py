@@ -28,7 +28,8 @@ steps_after_push: int | None = None
 
 def follow() -> None:
     """Appends what Python prints from now on to the run's transcript, if the launcher keeps one."""
-    with contextlib.suppress(KeyError, FileNotFoundError):
+    # A wrapper may run the script as another user, or in a container. The launcher still gets its output.
+    with contextlib.suppress(KeyError, OSError):
         file = os.open(os.environ[_FILE_VARIABLE], os.O_WRONLY | os.O_APPEND)
         for stream in filter(None, (sys.__stdout__, sys.__stderr__)):
             _Recorder(stream, file)
