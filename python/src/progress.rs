@@ -91,6 +91,11 @@ impl Client {
         self.wait(py, |client| client.await_epoch(epoch))
     }
 
+    /// Records how long `await_epoch` took. Call this after the next pull.
+    fn report_wait(&self, py: Python<'_>, seconds: f64, could_balance: bool) -> PyResult<()> {
+        self.call(py, |joined| joined.client.report_wait(seconds, could_balance))
+    }
+
     /// Records that the workers train on the same batches.
     fn report_identical_batches(&self, py: Python<'_>) -> PyResult<()> {
         self.call(py, |joined| joined.client.reach(Milestone::IdenticalBatches))

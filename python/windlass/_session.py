@@ -43,6 +43,8 @@ class Driver:
 
     # Whether the script has opened a process group over the servers.
     is_rank = False
+    # Whether it is such a rank, but need not wait for the others in every step.
+    has_local_gradients = False
 
     def check_call(self, function: str) -> None:
         """Raises `Refused` if the script cannot use this function of the package."""
@@ -67,6 +69,11 @@ class Driver:
         if (strategy := session.latest) is not None:
             strategy.replica.wait_for_steps()
             strategy.log_validation(validation)
+
+    def await_epoch(self, is_last: bool) -> None:
+        """Called by a trainer after the last step of an epoch or of its training, before it validates."""
+        if (strategy := session.current) is not None:
+            strategy.await_epoch(is_last)
 
     def deactivate(self) -> None:
         """Called before another driver takes over."""

@@ -190,10 +190,11 @@ impl CaveatChecker<'_> {
     }
 
     fn early_evaluations(&self) -> Option<String> {
-        let rows = self.names_matching(|row| row.early_evaluation(self.all).is_some())?;
+        let rows = self.names_matching(|row| row.early_evaluation().is_some())?;
         Some(format!(
-            "In {rows}, training continued after the last evaluation on rank 0, so the final result is not that \
-             of the final model. Evaluate `model.safetensors` in the run directory to get that. [rare-evaluation]"
+            "In {rows}, the last evaluation on rank 0 was not that of the final model, so the report has no final \
+             value. Evaluate at the end of each epoch, or evaluate `model.safetensors` in the run directory. \
+             [rare-evaluation]"
         ))
     }
 

@@ -196,17 +196,22 @@ fn describe_cost(all: &[Series], criterion: RankingCriterion, target: &str) -> O
 fn describe_final_results(comparison: &Comparison, all: &[Series]) -> Option<String> {
     let metric = comparison.shown_metric();
     let entry = |row: &Series| {
-        let mean = row.mean_at_end(|cost| cost.value(&metric))?;
+        let Some(mean) = row.mean_at_end(|cost| cost.value(&metric)) else {
+            let percent = (100.0 * row.early_evaluation()?).floor();
+            let description = format!(
+                "{} with no final value (last evaluated after {percent}% of its examples)",
+                row.label
+            );
+            let mean = Mean { value: f64::INFINITY, half_width: None, runs: 0 };
+            return Some(Entry { description, mean, margin: 0.0, is_bound: true });
+        };
         let mut description = format!("{} with {}", row.label, format_mean(unit_of(&metric), Some(mean)));
         if mean.runs < row.runs().len() {
             description += &format!(" over {} of {} runs", mean.runs, row.runs().len());
         }
-        let early = row.early_evaluation(all);
-        description
-            .extend(early.map(|fraction| format!(" (after {:.0}% of its examples)", 100.0 * fraction)));
         let (margin, mean) =
             (metric_margin(&metric, mean.value), Mean { value: -metric.oriented(mean.value), ..mean });
-        Some(Entry { description, mean, margin, is_bound: early.is_some() })
+        Some(Entry { description, mean, margin, is_bound: false })
     };
     let entries = Vec::from_iter(all.iter().filter_map(entry));
     let superlative = if metric.direction == Direction::Max { "Best final" } else { "Lowest final" };
@@ -376,13 +381,13 @@ mod tests {
     }
 
     #[test]
-    fn a_result_from_before_the_end_is_labeled_and_cannot_lose() {
+    fn a_result_from_before_the_end_is_not_shown_and_cannot_lose() {
         let mut comparison = sample::comparison(2, 1);
         let run = &mut comparison.modes[1].runs[0];
         (run.examples_applied, run.examples_unevaluated, run.at_end.as_mut().unwrap().accuracy) =
-            (100, 40, 0.5);
+            (100, 40, f64::NAN);
         assert_conclusion_contains(&comparison, "Final test accuracy cannot be ranked");
-        assert_conclusion_contains(&comparison, "50.00% (after 60% of its examples)");
+        assert_conclusion_contains(&comparison, "no final value (last evaluated after 60% of its examples)");
     }
 
     #[test]

@@ -287,7 +287,7 @@ pub struct RunResult {
     pub at_end: Option<Cost>,
     /// The number of examples in applied updates.
     pub examples_applied: u64,
-    /// How many of those the model lacked when the script last evaluated it.
+    /// How many of those the model lacked when the script last evaluated it. If any, `at_end` has no metrics.
     pub examples_unevaluated: u64,
     /// The steps in which rank 0 waited in the script's own collectives although its mode did not need it, and all its steps.
     pub coupled_steps: (u64, u64),

@@ -5,7 +5,6 @@
 
 use std::collections::BTreeMap;
 
-use crate::caveats::BUDGET_TOLERANCE;
 use crate::data::{
     ClientContribution, Comparison, Cost, LearningCurvePoint, ModeResult, Outcome, RunResult, SettingKind,
 };
@@ -219,13 +218,11 @@ impl<'a> Series<'a> {
         self.has_fixed_weights() && self.completed_runs().windows(2).all(agree)
     }
 
-    /// The fraction of its examples that the row's last evaluated model includes, if another row's includes clearly more.
-    pub(crate) fn early_evaluation(&self, all: &[Series]) -> Option<f64> {
-        let evaluated =
-            |run: &RunResult| 1.0 - run.examples_unevaluated as f64 / run.examples_applied.max(1) as f64;
-        let fraction = |row: &Series| row.mean_over_completed(evaluated).map(|mean| mean.value);
-        let most = if all.len() == 1 { 1.0 } else { all.iter().filter_map(fraction).fold(0.0, f64::max) };
-        fraction(self).filter(|own| own * BUDGET_TOLERANCE < most)
+    /// The mean fraction of the examples that the last evaluation includes, in the runs that have no final one.
+    pub(crate) fn early_evaluation(&self) -> Option<f64> {
+        let early = self.completed_runs().into_iter().filter(|run| run.examples_unevaluated > 0);
+        let evaluated = |run: &RunResult| 1.0 - run.examples_unevaluated as f64 / run.examples_applied as f64;
+        mean(early.map(evaluated)).map(|mean| mean.value)
     }
 
     /// Whether clients were asked for updates.

@@ -1,5 +1,6 @@
 """What makes async comparable with sync: one algorithm, corrected steps, and epochs that end together."""
 
+import textwrap
 import tomllib
 
 import numpy as np
@@ -107,6 +108,13 @@ def test_an_edit_after_the_last_step_of_an_epoch_survives_the_pull(workspace):
         UNEVEN.replace("AFTER_STEP", "model.weight.data += 10 * (windlass.rank() == 0)"),
     )
     assert weight(workspace) == 8 + 20
+
+
+def test_a_second_training_can_have_two_pushes_in_flight(workspace):
+    body = CONSTANT_GRADIENT.partition("data, sampler")
+    twice = body[0] + "def main():" + textwrap.indent(f"\n{body[1]}{body[2]}", "    ") + "main(), main()"
+    train(workspace, "--mode async --in-flight 2", twice, "0")
+    assert weight(workspace) == pytest.approx(-0.24)
 
 
 def corrected_total(steps, momentum=0.9, workers=2):

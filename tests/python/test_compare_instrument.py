@@ -126,7 +126,7 @@ windlass.log(accuracy=float(run.arrays()[0][0]) * 10)
     output, _, runs = compare(workspace, flags, *workspace.write(source), "{run}")
     (point,) = runs["async"]["curve"]
     assert (point["gradient_evaluations"], point["accuracy"]) == (examples, examples / 100)
-    assert ("(after 62% of its examples)" in output) == (not finish)
+    assert ("(last evaluated after 62% of its examples)" in " ".join(output.split())) == (not finish)
 
 
 @requires("torch")

@@ -14,12 +14,14 @@ torch = pytest.importorskip("torch")
 
 import torch.distributed as dist  # noqa: E402
 from torch import nn  # noqa: E402
+from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook  # noqa: E402
 from torch.optim import SGD, lr_scheduler  # noqa: E402
 from torch.utils.checkpoint import checkpoint  # noqa: E402
 from torch.utils.data import DataLoader  # noqa: E402
 
 import windlass.torch  # noqa: E402
 from windlass.torch import _compat, _patches, _transfer  # noqa: E402
+from windlass.torch._distributed import _local  # noqa: E402
 
 DEVICE = torch.get_default_device()
 BACKEND = "nccl" if DEVICE.type == "cuda" else "gloo"
@@ -296,6 +298,16 @@ def test_ddp_reveals_join_and_the_python_reducer(ddp):
         assert _compat.is_in_join(wrapper)
     with torch._dynamo.config.patch(optimize_ddp="python_reducer"):
         assert _compat.uses_python_reducer(ddp())
+
+
+def test_ddp_looks_for_unused_parameters_in_the_group_of_its_reducer(ddp):
+    sizes, group = [], _local._Alone()
+    wrapper = nn.parallel.DistributedDataParallel(nn.Linear(1, 1), find_unused_parameters=True)
+    wrapper.register_comm_hook(None, noop_hook)
+    group.allreduce = lambda used, opts: sizes.append(len(used[0])) or group.broadcast(used)
+    _compat.set_reducer_group(wrapper, group)
+    wrapper(torch.ones(1)).backward()
+    assert sizes == [2]
 
 
 def test_a_patch_is_installed_once_and_undone_without_removing_a_later_wrapper():

@@ -49,7 +49,7 @@ flags! {
     ratings { UserColumn: user_column, ItemColumn: item_column, RatingColumn: rating_column, RowPenalty: row_penalty }
     mode {
         Mode: name, Staleness: staleness, Backup: backup, Buffer: buffer, StalenessScaling: staleness_scaling,
-        Compensate: compensate, InFlight: in_flight, SyncEvery: sync_every
+        Compensate: compensate, InFlight: in_flight, SyncEvery: sync_every, Balance: balance
     }
     cluster {
         Workers: workers, NprocPerWorker: processes.nproc_per_worker, Servers: servers, ShardsPerServer: shards_per_server,

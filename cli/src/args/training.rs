@@ -105,6 +105,12 @@ pub(crate) struct ModeFlags {
     /// outer optimizer. In federated modes, the default is one epoch.
     #[arg(long, value_name = "STEPS|TIME", value_parser = values::sync_interval)]
     pub(crate) sync_every: Option<Cadence>,
+    /// Let the fast workers of a script take more of each epoch, in async
+    ///
+    /// Each worker claims the epoch's next batch when it needs one, so its number of steps varies. This requires a
+    /// PyTorch DataLoader that Windlass partitions. The workers of built-in models always share the work by speed.
+    #[arg(long)]
+    pub(crate) balance: bool,
 }
 
 /// The processes of a run.

@@ -97,6 +97,16 @@ impl RunConfig {
             return Err(Failure::usage("`--partition column:NAME` cannot be used with a script")
                 .with_hint("select each worker's rows in the script, and use `--partition own`"));
         }
+        if settings.mode.balance && settings.federated.partition != Partition::Iid {
+            let partition = &settings.federated.partition;
+            return Err(Failure::usage(format!("`--balance` cannot be used with `--partition {partition}`"))
+                .with_hint("each worker then owns its examples, so remove one of the flags"));
+        }
+        if settings.mode.balance && settings.mode.in_flight.is_some_and(|pushes| pushes > 1) {
+            return Err(Failure::usage("`--balance` cannot be used with `--in-flight 2`").with_hint(
+                "the claim for a batch would wait for the last push, so remove one of the flags",
+            ));
+        }
         match settings.federated.fraction {
             Some(fraction) if !(0.0..=1.0).contains(&fraction) => {
                 Err(Failure::usage(format!("`--fraction` must be between 0 and 1, not {fraction}")))
@@ -149,6 +159,7 @@ impl RunConfig {
             compute_threads: settings.cluster.compute_threads,
             evaluate_every: flags.evaluate_every.unwrap_or(1),
             overlap: !settings.compression.no_overlap,
+            balance: settings.mode.balance,
             interval: settings.mode.sync_every.map(|every| SyncInterval { every, in_flight }),
             share: script.and_then(|script| script.share),
             process_group: None,

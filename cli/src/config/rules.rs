@@ -96,6 +96,7 @@ pub(super) const RULES: &[Rule] = &[
     rule(Flag::StalenessScaling, All,             STALE,     Keeps(same_scaling)),
     rule(Flag::Compensate,       All,             IMMEDIATE, Keeps(|c, p| c.settings.mode.compensate.filter(|&lambda| lambda != 0.0) == p.mode.compensation())),
     rule(Flag::InFlight,         All,             IMMEDIATE, Keeps(|c, p| c.settings.mode.in_flight.unwrap_or(1) == p.training.interval.map_or(p.mode.in_flight(), |i| i.in_flight))),
+    rule(Flag::Balance,          Script,          &[Async],  Keeps(|c, p| c.settings.mode.balance == p.training.balance)),
 
     rule(Flag::Model,            NoScript,        ANY,       Keeps(same_model)),
     rule(Flag::Variable,         NoScript,        ANY,       Keeps(|c, p| c.settings.custom.variables.is_empty() || c.settings.custom.variables == p.model.variables)).dense_only(),

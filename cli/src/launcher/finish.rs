@@ -193,6 +193,7 @@ fn add_launcher_fields(summary: &mut Summary, measured: LauncherSummary, options
 
 fn add_times(summary: &mut Summary, record: &RunRecord, options: &LaunchOptions) {
     summary.launcher.seconds = Some(record.seconds());
+    summary.launcher.epoch_wait_s = Some(record.avoidable_wait_s()).filter(|&seconds| seconds > 0.0);
     // A resumed run was ready before this launch.
     summary.launcher.startup_s = seconds_since_launch(record.started_us(), options);
 }

@@ -164,12 +164,22 @@ fn efficiency(summary: &Summary) -> Rows {
         ("throughput", launcher.limit.as_ref().map(format_limit)),
         ("staleness", summary.staleness_mean.map(|mean| format!("mean {mean:.2}, 95th percentile {p95}"))),
         ("idle time per worker", format_idle(&summary.idle_share)),
+        ("waiting for stragglers", format_epoch_wait(summary)),
         ("worker time", times),
         ("step-time overruns", overruns),
         ("restarts per worker", restarts(&launcher.restarts)),
         ("restarts per server", restarts(&launcher.restarts_servers)),
         ("CPU steal", launcher.stolen_cpu_share.filter(|&steal| steal > 0.0).map(percent)),
     ]
+}
+
+/// `None` unless the wait is long enough to act on. Workers also differ a little in when they start.
+fn format_epoch_wait(summary: &Summary) -> Option<String> {
+    let wait_s = summary.launcher.epoch_wait_s?;
+    let fraction = wait_s / seconds(summary);
+    (wait_s >= 0.5 && fraction >= 0.15).then(|| {
+        format!("{:.0}% of the time; `--balance` lets fast workers take more of each epoch", 100.0 * fraction)
+    })
 }
 
 fn format_limit(limit: &ThroughputLimit) -> String {

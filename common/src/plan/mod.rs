@@ -73,7 +73,7 @@ use crate::schedule::Schedule;
 use crate::text::is_default;
 
 /// The current version of the plan's file format.
-pub const FORMAT: u32 = 14;
+pub const FORMAT: u32 = 15;
 /// The oldest plan format that can be read.
 ///
 /// A plan is never upgraded. A plan without a schema does not gain one, and its data is read in the same way
@@ -245,6 +245,9 @@ pub struct Training {
     /// does not change any numerical result.
     #[serde(default = "yes", skip_serializing_if = "is_yes")]
     pub overlap: bool,
+    /// Whether a script's workers claim the batches of an epoch one by one, instead of taking equal parts.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub balance: bool,
     /// How long a worker's script takes local steps before it pushes its model delta. If this is `None`, it
     /// pushes after every step.
     #[serde(default, skip_serializing_if = "Option::is_none")]

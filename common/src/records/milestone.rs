@@ -28,6 +28,9 @@ pub enum Milestone {
         pooled: bool,
         metrics: Vec<(String, Option<f64>)>,
     },
+    /// After `step` steps, the worker has waited for the others at the end of an epoch, and has then pulled this
+    /// `version` from shard 0. `could_balance` is whether `--balance` would apply to that epoch.
+    Waited { step: u64, version: u64, seconds: f64, could_balance: bool },
     /// All workers have turned out to train on the same examples.
     #[serde(rename = "identical batches")]
     IdenticalBatches,

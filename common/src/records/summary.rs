@@ -207,6 +207,9 @@ pub struct LauncherSummary {
     /// The last result that the script has reported itself, if it is of the final model and there is no other.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub script_result: Option<Metrics>,
+    /// The mean seconds for which a worker has waited at the ends of epochs, if `--balance` applies to them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub epoch_wait_s: Option<f64>,
     /// Seconds of training as reports count them: from when the workers were ready to the end, without pauses.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub seconds: Option<f64>,

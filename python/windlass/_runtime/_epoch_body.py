@@ -1,17 +1,14 @@
 """Notices when the body of a plain loop over epochs ends, which the script does not tell Windlass."""
 
 import ast
-import functools
-import linecache
 import sys
 import threading
 from collections.abc import Callable
 from types import FrameType
 from typing import Any, NamedTuple
 
+from ._plain_loops import Loop, loops_around
 from ._sources import user_frames
-
-_Loop = ast.For | ast.While
 
 
 class _Place(NamedTuple):
@@ -32,7 +29,7 @@ class EpochBody:
     def __init__(self) -> None:
         self._places = {frame: _Place(frame.f_lasti, set()) for frame in user_frames()}
         self._on_end: Callable[[], None] | None = None
-        loops = [(frame, loop) for frame in self._places for loop in _loops_around(frame)]
+        loops = [(frame, loop) for frame in self._places for loop in loops_around(frame)]
         for frame, inner_loop in loops[:-1]:
             self._places[frame].undecided_lines.update(_undecided_lines(inner_loop))
 
@@ -71,28 +68,7 @@ def _ignore_call(frame: FrameType, event: str, _: Any) -> None:
     """Python calls the trace function of a frame only while the thread has one too."""
 
 
-def _loops_around(frame: FrameType) -> list[_Loop]:
-    """Returns the function's loops whose body it is running, from the innermost."""
-    code, line = frame.f_code, frame.f_lineno
-    return [
-        loop
-        for loop in reversed(_loops_in(code.co_filename))
-        if loop.lineno >= code.co_firstlineno and loop.body[0].lineno <= line <= (loop.end_lineno or 0)
-    ]
-
-
-@functools.cache
-def _loops_in(path: str) -> list[_Loop]:
-    """Returns a file's loops, each before those that it contains."""
-    try:
-        tree = ast.parse("".join(linecache.getlines(path)))
-    except SyntaxError:
-        # The file has been edited since it was imported.
-        return []
-    return [node for node in ast.walk(tree) if isinstance(node, _Loop)]
-
-
-def _undecided_lines(loop: _Loop) -> range:
+def _undecided_lines(loop: Loop) -> range:
     """A loop returns to its header to find that it is over, and one over named phases may only validate."""
     items = getattr(getattr(loop, "iter", None), "elts", [])
     has_phases = any(isinstance(item, ast.Constant) and isinstance(item.value, str) for item in items)

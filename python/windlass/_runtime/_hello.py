@@ -50,6 +50,8 @@ class Hello:
     overlaps: bool
     # "required" with --overlap, "if_possible" under `windlass compare`, and otherwise "if_script_asks".
     overlap_request: str
+    # Whether the run uses --balance.
+    balances: bool
     keeps_checkpoints: bool
     # Whether every push waits for one from each other worker.
     is_lockstep: bool

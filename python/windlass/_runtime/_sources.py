@@ -1,6 +1,7 @@
 """Finds the user's own source files, to tell when one has been edited or differs between nodes."""
 
 import atexit
+import functools
 import inspect
 import os
 import sys
@@ -44,6 +45,7 @@ def record_user_modules() -> None:
         file.write("".join(lines).encode())
 
 
+@functools.cache
 def is_user_file(path: str) -> bool:
     """Whether a source file is outside the standard library and the installed packages."""
     libraries = (sysconfig.get_path("stdlib") + os.sep, os.path.dirname(os.path.dirname(__file__)) + os.sep)

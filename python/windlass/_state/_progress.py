@@ -54,6 +54,8 @@ class Cursor:
     is_skipped: bool = False
     is_resumed: bool = False
     has_trained: bool = False
+    # Whether any worker could load any batch of the epoch, as `--balance` requires.
+    is_shared: bool = False
 
 
 @dataclasses.dataclass
@@ -95,6 +97,8 @@ class Progress:
         self.follows_empty_epoch = False
         # Whether the script resumes at a position that it saved with another number of workers.
         self.is_resized = False
+        # The `is_shared` of the latest epoch in which the script has trained.
+        self.has_shared_epoch = False
         self._epochs = 0
         self._loops: list[Loop] = []
         self._cursors: dict[int, Cursor] = {}
@@ -115,6 +119,10 @@ class Progress:
     def trained_epochs(self) -> int:
         """The epochs so far, except those in which the script has only inspected or evaluated the data."""
         return self._epochs - len(self._untrained)
+
+    def trained_number(self, cursor: Cursor) -> int:
+        """Numbers an epoch alike on all workers, even if only some of them have evaluated in between."""
+        return cursor.epoch - sum(epoch < cursor.epoch for epoch in self._untrained)
 
     @property
     def is_tracked(self) -> bool:
@@ -269,6 +277,8 @@ class Progress:
         self.follows_empty_epoch = False
         for cursor in self._cursors.values():
             cursor.has_trained = True
+        if self._cursors:
+            self.has_shared_epoch = all(cursor.is_shared for cursor in self._cursors.values())
 
     def reach_finish(self) -> None:
         """Records that the script calls `finish`."""

@@ -20,6 +20,7 @@ from .._state._replica import Kind, Loss, Replica
 from .._state._stopped import StoppedModel
 from .._state._table import Step
 from .._state._variables import large_frozen
+from .claims import Claims
 from .milestones import Milestones, Validation
 
 # The complete final model, which the launcher puts in place of the servers' variables.
@@ -51,6 +52,8 @@ class Strategy(abc.ABC):
         self.validate: Callable[[], Any] | None = None
         # The momentum of each optimizer that has stepped, by its `id`, or None if it is unknown.
         self.momenta: dict[int, float | None] = {}
+        # This worker's batches, under `--balance`.
+        self.claims: Claims | None = None
         self.is_finished = False
         # Whether the script may hold gradients for its next step. No checkpoint or snapshot has those.
         self.is_in_step = False
@@ -178,6 +181,12 @@ class Strategy(abc.ABC):
 
     def end_epoch(self) -> None:  # noqa: B027, optional
         """Call this when an epoch is over. In federated modes, it ends the round."""
+
+    def await_epoch(self, is_last: bool = False) -> None:  # noqa: B027, optional
+        """Call this after an epoch's last step, or with `is_last` after that of the training.
+
+        It gives the replica the run's model, if the mode waits there. Further calls do nothing.
+        """
 
     def safe_point(self, place: Place) -> None:  # noqa: B027, optional
         """Call this where the script could resume, at the same points on all workers. It may save state."""

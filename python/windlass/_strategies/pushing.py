@@ -3,6 +3,7 @@
 import functools
 import math
 import threading
+import time
 from collections.abc import Sequence
 
 import numpy as np
@@ -12,11 +13,13 @@ from .._errors import refused, warn
 from .._runtime import _agreement, _exit
 from .._runtime._connection import Connection
 from .._runtime._federation import discard_update
+from .._runtime._plain_loops import LastStep
 from .._state import _random, _tree
 from .._state._layout import Flat
 from .._state._measures import is_finite
 from .._state._replica import Loss, Replica
 from .background import BackgroundPush
+from .claims import Claims
 from .finishing import Finishing
 
 _WEIGHT_MAX, _EXAMPLES_PER_PUSH_MAX = 1 << 24, (1 << 32) - 1
@@ -34,6 +37,7 @@ class Pushing(Finishing):
         self._background_push: BackgroundPush | None = None
         # The last epoch at whose end this worker has waited, and its steps then.
         self._awaited_epoch = self._awaited_steps = 0
+        self._last_step = LastStep()
         self._stepping_thread = threading.get_ident()
         if self.launcher.syncs_in_background:
             self.client.compute_ahead()
@@ -68,6 +72,8 @@ class Pushing(Finishing):
         self._record_step(self.client.pull(self.values))
         self.load_pulled()
         self.connection.is_skipping = False
+        if self.launcher.balances:
+            self.claims = Claims(self.connection, training)
         if training == self.connection.resumed_training:
             self._resume()
         _random.diverge(self.launcher.rank)
@@ -91,6 +97,12 @@ class Pushing(Finishing):
 
     def before_step(self) -> None:
         super().before_step()
+        if self.launcher.balances and not self.progress.has_shared_epoch:
+            raise refused(
+                "`--balance` cannot move this script's examples between workers",
+                hint="remove the flag, or train on a PyTorch DataLoader over a whole map-style dataset, with "
+                "one process per worker, and without windlass.shard(), DistributedSampler or partition=False",
+            )
         self._stepping_thread = threading.get_ident()
         if self._is_catching_up and self.has_loaded_weights:
             self._catch_up()
@@ -105,6 +117,11 @@ class Pushing(Finishing):
             self._undo_further_steps()
         self._assign_loaded_weights()
 
+    def after_step(self, examples: int, loss: Loss | None = None) -> None:
+        super().after_step(examples, loss)
+        if self._has_own_model and self._last_step.is_now():
+            self.await_epoch(is_last=True)
+
     def end_batches(self) -> None:
         super().end_batches()
         self._await_batches()
@@ -112,23 +129,38 @@ class Pushing(Finishing):
     def _await_batches(self) -> None:
         # A thread that prefetches batches must not change the model, and a copy changes only within a step.
         if threading.get_ident() == self._stepping_thread and not self.replica.is_copy:
-            self.await_epoch()
+            self.after_batches()
 
-    def await_epoch(self) -> None:
-        """In async and ssp, waits until all workers have pushed this epoch, and loads the result."""
+    def after_batches(self) -> None:
+        """Like `await_epoch`, while the script's loops can tell whether this epoch is its last."""
+        if self.progress.steps != self._awaited_steps:
+            self.await_epoch(self.launcher.takes_local_steps and self._last_step.ends_batches())
+
+    @property
+    def _has_own_model(self) -> bool:
+        """Whether the replica can lack steps of other workers that `await_epoch` may wait for."""
+        link = self.launcher
+        return (link.mode in ("async", "ssp") or link.takes_local_steps) and not link.is_private
+
+    def await_epoch(self, is_last: bool = False) -> None:
         link, progress = self.launcher, self.progress
-        if link.mode not in ("async", "ssp") or link.takes_local_steps or link.is_private:
+        if not self._has_own_model or link.takes_local_steps and not is_last:
             return
         if progress.steps == self._awaited_steps or progress.target is not None or self.is_over:
             return
         self._awaited_epoch = max(self._awaited_epoch + 1, progress.trained_epochs)
         self._awaited_steps = progress.steps
         self._push_epoch()
-        if self.is_over or self._has_no_more_steps:
+        # In sync and fedavg, the push has waited for the other workers.
+        if link.mode not in ("async", "ssp") or self.is_over or self._has_no_more_steps:
             return
+        began = time.monotonic()
         self.client.await_epoch(self._awaited_epoch)
+        waited = time.monotonic() - began
         if not self.has_loaded_weights:
             self._pull_again()
+            may_balance = link.mode == "async" and not (link.balances or link.syncs_in_background)
+            self.client.report_wait(waited, may_balance and progress.has_shared_epoch)
 
     def _push_epoch(self) -> None:
         """Completes the pushes of all steps so far, so that training can continue from the reply."""

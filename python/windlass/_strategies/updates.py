@@ -266,7 +266,8 @@ class Updates(Pushing):
             self._wait_for_background_push()
         elif self._background_push is not None:
             self._notice_edits()
-            self._merge_background_reply(self._constants.pack(self._constants.spare(self._sent)))
+            local = self._constants.pack(self._constants.spare(self._sent))
+            self._merge_background_reply(local, has_stepped=False)
 
     def _pull_again(self) -> None:
         # What the script has changed since its last step, such as by clamping, belongs to its next update.
@@ -350,6 +351,7 @@ class Updates(Pushing):
         loss = float(self._loss_sum) / self._loss_examples if self._loss_examples else None
         self._loss_sum, self._loss_examples = 0.0, 0
         if self.launcher.syncs_in_background and not is_last:
+            self._take_corrected_step(local)
             # The rounding of a merged reply must not count as a change.
             self._sent = self._constants.pack(local) if self.replica.rounds_parameters else local
             self._push([self._delta], examples, loss, in_background=True)
@@ -371,12 +373,20 @@ class Updates(Pushing):
             # The update is discarded, but no pull would repair these.
             self.replica.write(self._local_tensors.read())
 
+    def _trained_places(self) -> list[slice]:
+        untrained = {*self._frozen, *self.variables.statistics}
+        return [place for name, place in self._constants.moving.items() if name not in untrained]
+
+    def _take_corrected_step(self, local: Flat) -> None:
+        """Until its reply arrives, a worker continues from what its push does to the servers' parameters."""
+        if self._look_ahead is not None:
+            for place in self._trained_places():
+                np.subtract(self.base[place], self._delta[place], out=local[place])
+            self._load(local)
+
     def _correct_delta(self) -> None:
         if self._look_ahead is not None:
-            untrained = {*self._frozen, *self.variables.statistics}
-            spans = [
-                (at.start, at.stop) for name, at in self._constants.moving.items() if name not in untrained
-            ]
+            spans = [(place.start, place.stop) for place in self._trained_places()]
             known = [momentum for momentum in self.momenta.values() if momentum is not None]
             momentum = max(known) if known and len(known) == len(self.momenta) else None
             self._look_ahead.correct(
@@ -424,13 +434,13 @@ class Updates(Pushing):
                 hint="validate on more examples, or lower the flag",
             )
 
-    def _merge_background_reply(self, local: Flat) -> bool:
+    def _merge_background_reply(self, local: Flat, has_stepped: bool = True) -> bool:
         """Mixes the reply to a background push with the local progress. Returns whether there was one."""
         if not self._wait_for_background_push():
             return False
         self.base = self.values
         self._notice_pulled_constants()
-        if self.launcher.mode in ("async", "ssp"):
+        if self.launcher.mode in ("async", "ssp") or not has_stepped:
             # Adding the local change to the reply could make a variance negative.
             places = self._constants.moving
             means = {n: (local[places[n]] + self.values[places[n]]) / 2 for n in self._mixed if n in places}

@@ -121,7 +121,7 @@ class Training:
             strategy.after_step(examples, loss)
         if self._ends_epoch and isinstance(strategy, Updates) and not strategy.is_over:
             strategy.count_epoch()
-            strategy.await_epoch()
+            strategy.after_batches()
         self._is_behind = self._ends_epoch = False
         # After a restart, `_check_restored` needs the parameters once.
         if self._takes_local_steps and not (self._is_restarted and self._initial):
@@ -187,7 +187,8 @@ class Training:
         """Yields one epoch."""
         self._wait()
         # An epoch must end within its last step, because only a step returns parameters.
-        looks_ahead = self.strategy.launcher.is_federated or self.strategy.launcher.mode in ("async", "ssp")
+        link = self.strategy.launcher
+        looks_ahead = link.is_federated or link.takes_local_steps or link.mode in ("async", "ssp")
         items = self._hash_first(iterable) if self.exchange is not None else iterable
         marked = _mark_last(items) if looks_ahead else zip(items, itertools.repeat(False))
         try:

@@ -121,7 +121,7 @@ class _Fit:
         _unfinished.close()
         self._changes = _unfinished.enter_context(contextlib.ExitStack())
         fit = _internals.fit_locals()
-        self._model, self._callbacks = fit["self"], callbacks
+        self._model, self._callbacks, self._epochs = fit["self"], callbacks, fit["epochs"]
         self._source = _data.Source(fit["epoch_iterator"])
         self._join(options, fit)
         self.pooling = Pooling(self._strategy, self._replica, fit)
@@ -247,6 +247,8 @@ class _Fit:
             self._changes.close()
             raise
         self._batch = None
+        if self._loop.iteration + 1 == self._epochs:
+            self._strategy.await_epoch(is_last=True)
         if is_empty:
             self.defer_stop()
             with self._idle_step():

@@ -167,6 +167,11 @@ def uses_python_reducer(wrapper: DistributedDataParallel) -> bool:
     return bool(wrapper._use_python_reducer)
 
 
+def set_reducer_group(wrapper: DistributedDataParallel, group: torch.distributed.ProcessGroup) -> None:
+    """Makes DDP use this group to agree on its buckets and its unused parameters."""
+    wrapper.reducer._update_process_group(group)
+
+
 def is_in_join(wrapper: DistributedDataParallel) -> bool:
     """Whether the script has used DDP's `join()` for uneven inputs."""
     return bool(wrapper._join_config.enable)

@@ -162,6 +162,7 @@ fn plan(mode: Mode, codecs: Codecs, workers: u32) -> Plan {
             process_group: None,
             evaluate_every: EVALUATED,
             overlap: true,
+            balance: false,
         },
         optimizer: "momentum".parse().unwrap(),
         schedule: Schedule { rate: 1e-3, warm_up: 0.0, shape: ScheduleShape::Constant },

@@ -101,6 +101,8 @@ pub struct Worker {
     ack_policy: AckPolicy,
     /// The number of gradients computed while a push is in flight, either 0 or 1.
     lookahead: u64,
+    /// Whether the next pull asks the shards for the first step of a training, and so must not look ahead.
+    is_step_unknown: bool,
     /// Whether pulls alternate between two buffers.
     has_two_buffers: bool,
     /// The lineage that the worker's state belongs to.
@@ -250,6 +252,8 @@ impl Worker {
     pub fn begin_training(&mut self) {
         (self.is_ready, self.is_training_finished, self.next.step) = (false, false, Step(0));
         (self.last_completed_push, self.last_residual_export, self.held) = (None, None, None);
+        self.is_step_unknown = true;
+        self.discard_pipelined_gradient();
     }
 
     /// Returns whether the worker is waiting for a reply from this shard.
@@ -474,7 +478,11 @@ impl Worker {
     /// gradient for `step` is already being computed on older parameters, so the new ones are for the
     /// following step.
     fn pull_step_for(&self, step: Step) -> Step {
-        Step(step.0 + self.lookahead)
+        Step(step.0 + self.pull_lookahead())
+    }
+
+    fn pull_lookahead(&self) -> u64 {
+        if self.is_step_unknown { 0 } else { self.lookahead }
     }
 
     fn pull_from_all(&mut self, next: Step, out: &mut Vec<Effect>) {
@@ -630,7 +638,8 @@ impl Worker {
         if !self.is_busy() {
             self.complete_held_push(out);
             self.wants_parameters = false;
-            self.next.step = Step(step.0.saturating_sub(self.lookahead));
+            self.next.step = Step(step.0.saturating_sub(self.pull_lookahead()));
+            self.is_step_unknown = false;
             (self.is_ready, self.latest_buffer, self.pulled_step) = (true, incoming, self.next.step);
             out.push(Effect::Ready { step: self.next.step });
         }

@@ -366,6 +366,15 @@ impl Client {
         }
     }
 
+    /// Has the coordinator log how long [`await_epoch`](Self::await_epoch) took, and which model was pulled after it.
+    ///
+    /// # Errors
+    /// If the run has ended or rolled back.
+    pub async fn report_wait(&mut self, seconds: f64, could_balance: bool) -> Result<(), ClientError> {
+        let (step, version) = (self.completed_steps().0, self.core.version().unwrap_or_default().0);
+        self.reach(Milestone::Waited { step, version, seconds, could_balance }).await
+    }
+
     /// Has the coordinator log a milestone. The sites of a study may not do this.
     ///
     /// # Errors

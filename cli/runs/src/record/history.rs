@@ -73,6 +73,8 @@ pub(crate) struct ScriptMilestones {
     /// Whether rank 0 has computed during its exchanges, if it has reported that.
     pub(crate) overlaps: Option<bool>,
     pub(super) has_identical_batches: bool,
+    /// The seconds that all workers have waited at the ends of epochs which `--balance` could have divided by speed.
+    pub(super) avoidable_wait_s: f64,
 }
 
 impl History {
@@ -207,6 +209,12 @@ impl History {
             &Milestone::Validated { step, local_examples, examples, pooled, ref metrics } => {
                 let examples = (!pooled).then_some(examples);
                 self.calls.add_validation(worker, (at_us, step, local_examples), examples, metrics);
+            }
+            &Milestone::Waited { step, version, seconds, could_balance } => {
+                script.avoidable_wait_s += if could_balance { seconds } else { 0.0 };
+                if worker == WorkerId(0) {
+                    self.steps.add_pull(step, at_us, version);
+                }
             }
             Milestone::IdenticalBatches => script.has_identical_batches = true,
         }

@@ -7,7 +7,11 @@ use windlass_report::EvaluationSet;
 
 use super::RunRecord;
 use super::logged::{self, Logged, Source};
-use super::steps::Trained;
+use super::steps::{Trained, has_common_model};
+
+/// If all workers have the same model, an evaluation before this last fraction of the examples still counts as final.
+/// Many scripts take one more step after their last evaluation.
+const UNEVALUATED_FRACTION_MAX: f64 = 0.01;
 
 impl RunRecord {
     /// The names of the metrics that the script has logged.
@@ -19,6 +23,20 @@ impl RunRecord {
     pub fn validation_after(&self, steps: u64) -> Option<Metrics> {
         let (_, last) = self.history().worker_validations.curve().pop()?;
         (last.round >= steps).then(|| last.to_metrics())
+    }
+
+    /// The examples that the script's last evaluation lacks, or 0 if it is that of the final model.
+    pub(crate) fn examples_unevaluated(&self) -> u64 {
+        let Some((summary, last)) = self.completed().zip(self.final_evaluation()) else { return 0 };
+        let missing = summary.examples.saturating_sub(last.examples.saturating_sub(self.local_examples));
+        let is_shared = has_common_model(&self.plan) && self.local_examples == 0;
+        let is_close = missing as f64 <= UNEVALUATED_FRACTION_MAX * summary.examples as f64;
+        if is_shared && is_close { 0 } else { missing }
+    }
+
+    /// The mean seconds per worker of waiting that `--balance` addresses.
+    pub fn avoidable_wait_s(&self) -> f64 {
+        self.history().script.avoidable_wait_s / f64::from(self.plan.cluster.workers)
     }
 
     /// Uses the script's own evaluations, if the run has a pattern or no others.

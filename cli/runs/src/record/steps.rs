@@ -22,12 +22,21 @@ struct Mark {
     trained: Trained,
 }
 
+/// A pull of rank 0 between two of its steps, after it has waited for the other workers.
+#[derive(Clone, Copy, Debug, PartialEq)]
+struct Pull {
+    step: u64,
+    at_us: u64,
+    version: u64,
+}
+
 /// The models of a script, in order.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Steps {
     of_rank_0: Vec<Mark>,
-    /// In the federated modes without rounds, `validate=` names the versions of the servers' model instead.
+    /// If the workers have no common model, a `Pull` or `validate=` names a version of the servers' model instead.
     versions: Vec<Mark>,
+    pulls: Vec<Pull>,
     /// The examples in the latest model of the servers.
     examples: u64,
     /// Whether the run has started again since the last push.
@@ -44,7 +53,7 @@ impl Steps {
         let trained = Trained { steps, pushes: push.number, examples: push.examples_applied.0 };
         // In sync, the ranks of a process group report each step separately, so their records interleave.
         let is_reported = plan.is_averaging() && plan.is_process_group();
-        if plan.mode.local().is_some() && !has_common_model(plan) {
+        if !has_common_model(plan) {
             self.versions.pop_if(|last| last.step == steps);
             self.versions.push(Mark { step: steps, at_us, trained });
         }
@@ -67,6 +76,22 @@ impl Steps {
         } else {
             marks[index].trained = trained;
         }
+    }
+
+    pub(super) fn add_pull(&mut self, step: u64, at_us: u64, version: u64) {
+        // After a restart, rank 0 may repeat its steps.
+        self.pulls.truncate(self.pulls.partition_point(|pull| pull.step < step));
+        self.pulls.push(Pull { step, at_us, version });
+    }
+
+    /// The model that rank 0 has last pulled between two steps, as of this step and time.
+    fn pulled(&self, step: Option<u64>, at_us: u64) -> Option<Trained> {
+        let pull = self.pulls[..self.pulls.partition_point(|pull| pull.at_us <= at_us)].last()?;
+        let count = self.versions.partition_point(|mark| mark.step <= pull.version);
+        self.versions[..count]
+            .last()
+            .filter(|_| step.is_none_or(|step| step == pull.step))
+            .map(|mark| mark.trained)
     }
 
     /// Removes the models beyond these examples, and returns the time of the first of them.
@@ -107,12 +132,13 @@ impl History {
             let per_step = if has_common_model(plan) { plan.cluster.workers.into() } else { 1 };
             Some(Trained { steps: point.steps, pushes: point.steps * per_step, examples: point.examples })
         };
-        marks[..count].last().map(|mark| mark.trained).or_else(on_curve).unwrap_or_default()
+        let pushed = marks[..count].last().map(|mark| mark.trained).or_else(on_curve).unwrap_or_default();
+        self.steps.pulled(step, at_us).filter(|pulled| pulled.examples > pushed.examples).unwrap_or(pushed)
     }
 }
 
 /// Whether all workers get the same model after each step or round.
-fn has_common_model(plan: &Plan) -> bool {
+pub(super) fn has_common_model(plan: &Plan) -> bool {
     matches!(plan.mode, Mode::Sync { .. } | Mode::Fedavg(_))
 }
 
@@ -124,8 +150,8 @@ mod tests {
     use super::*;
     use crate::testing::script_plan;
 
-    /// The examples after 0, 1 and 2 steps of rank 0, if these workers' steps of 10 examples arrive in this order.
-    fn examples(plan: &Plan, order: [(u32, u64); 4]) -> [u64; 3] {
+    /// The history in which these workers' steps of 10 examples arrive in this order.
+    fn history(plan: &Plan, order: [(u32, u64); 4]) -> History {
         let mut history = History::default();
         for (number, (worker, step)) in (1..).zip(order) {
             let (worker, sequence, step) = (WorkerId(worker), Sequence(step + 1), Step(step));
@@ -141,7 +167,23 @@ mod tests {
             };
             history.steps.add(plan, number, &PushRecord { work: 10, ..push });
         }
+        history
+    }
+
+    /// The examples after 0, 1 and 2 steps of rank 0.
+    fn examples(plan: &Plan, order: [(u32, u64); 4]) -> [u64; 3] {
+        let history = history(plan, order);
         [0, 1, 2].map(|step| history.trained_at(plan, Some(step), 9, false).examples)
+    }
+
+    #[test]
+    fn a_pull_after_the_wait_includes_the_pushes_of_slower_workers() {
+        let plan = script_plan("async");
+        let mut history = history(&plan, [(0, 0), (0, 1), (1, 0), (1, 1)]);
+        history.steps.add_pull(2, 7, 4);
+        let examples = |step, at_us| history.trained_at(&plan, step, at_us, false).examples;
+        assert_eq!([examples(Some(2), 6), examples(Some(2), 8), examples(None, 8)], [20, 40, 40]);
+        assert_eq!(examples(Some(1), 8), 10);
     }
 
     #[test]

@@ -43,9 +43,7 @@ impl RunRecord {
                 || self.predates_milestones() && self.plan.is_process_group() && self.plan.is_averaging(),
             version: summary.version.clone(),
             initial_weights: self.initial_model().map(|model| model.weights.clone()),
-            examples_unevaluated: self.final_evaluation().map_or(0, |last| {
-                summary.examples.saturating_sub(last.examples.saturating_sub(self.local_examples))
-            }),
+            examples_unevaluated: self.examples_unevaluated(),
             coupled_steps: self.history().script.coupled_steps,
             overlaps: self.overlaps(),
             setup_bytes: self
@@ -158,7 +156,7 @@ impl RunRecord {
             traffic: total_traffic(summary),
         };
         let steps = if matches!(self.plan.mode, Mode::Fedavg(_)) { summary.rounds } else { summary.steps };
-        let last = self.final_evaluation();
+        let last = self.final_evaluation().filter(|_| self.examples_unevaluated() == 0);
         let metrics = last.map(|last| last.metrics.clone()).unwrap_or_default();
         Some(self.point(self.end_us(), (steps, summary.pushes, summary.examples), Some(cost), &metrics))
     }

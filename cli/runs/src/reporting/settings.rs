@@ -284,6 +284,7 @@ impl List {
             compute_threads,
             evaluate_every,
             overlap,
+            balance,
             interval,
             share,
             process_group,
@@ -297,6 +298,7 @@ impl List {
         self.add_unless("push-codec", push, Codecs::default().push);
         self.add_unless("pull-codec", pull, Codecs::default().pull);
         self.add_unless("no-overlap", !overlap, false);
+        self.add_unless("balance", balance, false);
         self.of(SettingKind::Derived).add(
             "evaluate-every",
             match plan.mode {

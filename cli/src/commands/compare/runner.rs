@@ -134,7 +134,8 @@ impl<'a> Runner<'a> {
 fn describe(run: &RunResult, metric: &Metric, target: Option<f64>) -> String {
     match (&run.outcome, run.curve.last()) {
         (RunStatus::Completed, Some(end)) => {
-            let result = describe_metric(metric, end.value(metric));
+            let early = if run.examples_unevaluated > 0 { " (not the final model)" } else { "" };
+            let result = describe_metric(metric, end.value(metric)) + early;
             let when = if run.target_is_upper_bound { "within" } else { "after" };
             let to_target = target.map(|target| match &run.at_target {
                 Some(cost) => {

@@ -52,6 +52,8 @@ pub(super) struct Hello {
     /// False with `--no-overlap`.
     overlaps: bool,
     overlap_request: OverlapRequest,
+    /// Whether the run uses `--balance`.
+    balances: bool,
     keeps_checkpoints: bool,
     /// Whether every update of the servers has one push from each worker.
     is_lockstep: bool,
@@ -153,6 +155,7 @@ impl Hello {
             is_compressed: [plan.codecs.push, plan.codecs.pull] != [Codec::F32; 2],
             overlaps: plan.training.overlap,
             overlap_request: options.overlap,
+            balances: plan.training.balance,
             keeps_checkpoints: plan.checkpoints.every != Cadence::Never,
             is_lockstep: is_lockstep(plan),
             every_steps: if let Some(Cadence::Steps(steps)) = every { Some(steps) } else { None },

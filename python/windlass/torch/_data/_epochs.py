@@ -1,7 +1,7 @@
 """Plans and loads one epoch of a DataLoader whose batches are known by their indices."""
 
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import numpy as np
@@ -35,7 +35,7 @@ class Fetcher:
 
     def __init__(self, original: DataLoader[Any]) -> None:
         self._original = original
-        self._batches: list[Indices] = []
+        self._batches: Iterable[Indices] = []
         self._has_workers = False
         options = {name: getattr(original, name) for name in _COPIED_OPTIONS}
         self._copy = DataLoader(original.dataset, batch_sampler=self, **options)
@@ -57,7 +57,7 @@ class Fetcher:
             self._copy.generator.manual_seed(int(seed) ^ rank())
         self._has_workers = self._original.persistent_workers
 
-    def load(self, batches: list[Indices]) -> Iterator[Any]:
+    def load(self, batches: Iterable[Indices]) -> Iterator[Any]:
         """Starts loading these batches."""
         self._batches = batches
         if not batches:
@@ -90,6 +90,12 @@ class IndexEpoch(Epoch):
         # Until it is loaded, the data of a step is its indices.
         self.steps, self._next = steps[skipped:], 0
         self._data = fetcher.load([step.data for step in self.steps])
+
+    @property
+    def first_indices(self) -> Indices:
+        """The examples of this worker's first batch."""
+        indices: Indices = self.steps[0].data
+        return indices
 
     def may_have_next(self) -> bool:
         return self._next < len(self.steps)

@@ -15,7 +15,7 @@ from torch.utils.data import DistributedSampler, RandomSampler
 
 from ..._batches import Epoch, StreamEpoch, deliver
 from ..._errors import if_script_joins, note, refused, warn
-from ..._runtime import _agreement
+from ..._runtime import _agreement, _island
 from ..._runtime._launcher import rank, report_changed_resume, worker_info, world_size
 from ..._state._progress import Cursor
 from .. import _privacy
@@ -25,6 +25,7 @@ from .._exchange._training import Training
 from .._observer import driver
 from .._steps import examples_in
 from . import _poisson
+from ._balanced import BalancedEpoch
 from ._epochs import Fetcher, IndexEpoch
 from ._order import Batching, Division, division_of, has_indices, length_of, sampler_of, total_if_sharded
 from ._stream import Stream
@@ -178,6 +179,9 @@ class PartitionedLoader:
                 "the loader's processes have started again, so any random augmentations differ from those of "
                 "an uninterrupted run"
             )
+        cursor.is_shared = self.division is Division.SHARED and _island.current is None
+        if cursor.is_shared and training.schedules is not None:
+            return BalancedEpoch(training.strategy, cursor, self._batching, self._fetcher, training.schedules)
         dataset = self.original.dataset
         return IndexEpoch(training.strategy, cursor, self._batching, self.division, self._fetcher, dataset)
 
@@ -227,12 +231,12 @@ class PartitionedLoader:
 
     def read_rest(self, epoch: Epoch) -> Iterator[Any]:
         """Returns all batches except the first of this worker, for a loop that turns out not to train."""
-        if not isinstance(epoch, IndexEpoch):
+        if not isinstance(epoch, (IndexEpoch, BalancedEpoch)):
             first = 0 if self.division is Division.OWN else rank()
             return (batch for index, batch in enumerate(self.read_all()) if index != first)
         assert self._batching is not None and self._fetcher is not None
         order = self._batching.draw()
-        rest = self._batching.select(order, ~np.isin(order.indices, epoch.steps[0].data))
+        rest = self._batching.select(order, ~np.isin(order.indices, epoch.first_indices))
         return self._fetcher.load([rest[batch] for batch in range(len(rest))])
 
 
@@ -302,6 +306,7 @@ def _train(loader: PartitionedLoader, training: Training, completed: list[int]) 
         return opened[0][0]
 
     key, delivered, steps_before = object(), 0, training.strategy.progress.steps
+    is_complete = False
     try:
         with contextlib.closing(deliver(training.strategy, open_epoch)) as batches:
             for batch in batches:
@@ -314,6 +319,7 @@ def _train(loader: PartitionedLoader, training: Training, completed: list[int]) 
                 if loader.is_guessed and not cursor.has_trained:
                     break
             else:
+                is_complete = True
                 if training.strategy.progress.steps == steps_before:
                     training.manual_update_check.run()
                 if delivered and not opened[0][1].has_trained:
@@ -326,6 +332,8 @@ def _train(loader: PartitionedLoader, training: Training, completed: list[int]) 
                 return
     finally:
         training.on_epoch_end(key)
+        if opened and isinstance(epoch := opened[0][0], BalancedEpoch):
+            epoch.close(is_complete)
         if opened and not opened[0][1].has_trained:
             # No step has used these examples.
             training.steps.take_examples()

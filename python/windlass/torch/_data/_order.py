@@ -178,20 +178,25 @@ class Batching:
 
     def own(self, division: Division, epoch: int) -> Order:
         """Returns this worker's batches, without communicating."""
-        rank, size, seed, *_ = worker_info()
+        rank, size, *_ = worker_info()
         if division is not Division.SHARED:
             order = self.draw()
             is_kept = np.ones(len(order.indices), bool)
             return self.select(
                 order, is_kept if division is Division.OWN else np.isin(order.indices, self.rows())
             )
+        return self.common(epoch, slice(rank, None, size))
+
+    def common(self, epoch: int, part: slice = slice(None)) -> Order:
+        """Returns an order that all workers can compute, or a part of it."""
+        seed = worker_info().seed
         if self._covers_dataset:
             indices = np.arange(len(self._batch_sampler.sampler))
             if self.shuffles:
                 indices = np.random.default_rng((seed, epoch)).permutation(len(indices))
-            return self.regroup(indices[rank::size])
+            return self.regroup(indices[part])
         with _random.seeded(seed, epoch):
-            return Order.of(list(self._batch_sampler)[rank::size])
+            return Order.of(list(self._batch_sampler)[part])
 
     def rows(self) -> Indices:
         """Returns the examples that `--partition` assigns to this worker."""

@@ -69,8 +69,15 @@ class _Epoch:
 class Loaders:
     """The script's loaders. A backward pass belongs to the last one read whose loop is in progress."""
 
-    def __init__(self, on_epoch_end: Callable[[], None], on_unclear_epoch: Callable[[str], None]) -> None:
-        self._on_epoch_end, self._on_unclear_epoch = on_epoch_end, on_unclear_epoch
+    def __init__(
+        self,
+        on_epoch_end: Callable[[], None],
+        on_loop_end: Callable[[], None],
+        on_unclear_epoch: Callable[[str], None],
+    ) -> None:
+        """`on_loop_end` follows `on_epoch_end`, once the script has also found its loader exhausted."""
+        self._on_epoch_end, self._on_loop_end = on_epoch_end, on_loop_end
+        self._on_unclear_epoch = on_unclear_epoch
         # The epochs of the latest step and of the latest backward pass, and those read since that step.
         self.trained: _Epoch | None = None
         self.current: _Epoch | None = None
@@ -97,6 +104,8 @@ class Loaders:
             epoch.is_exhausted = True
             if epoch.steps_on_batch and epoch.is_at_last_batch and not epoch.has_ended:
                 self._end(epoch)
+            elif epoch.has_ended:
+                self._on_loop_end()
             raise
         epoch.pending.append(size)
         epoch.unloaded = epoch.unloaded and epoch.unloaded - 1
@@ -152,6 +161,8 @@ class Loaders:
     def _end(self, epoch: _Epoch) -> None:
         epoch.has_ended = True
         self._on_epoch_end()
+        if epoch.is_exhausted and epoch.is_at_last_batch:
+            self._on_loop_end()
 
 
 def _is_distributed(sampler: Any) -> bool:

@@ -2,10 +2,12 @@
 
 import sys
 from collections.abc import Callable
+from concurrent.futures import Future
 from datetime import timedelta
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import nn
 from torch.distributed import GradBucket
 from torch.optim import Optimizer
@@ -17,15 +19,30 @@ from ..._state._replica import Kind, Loss, Replica
 from ..._state._variables import Variables
 from ..._strategies import RankUpdates
 from .. import _registry, _validation
-from .._compat import is_in_join, uses_python_reducer
+from .._compat import is_in_join, set_reducer_group, uses_python_reducer
 from .._transfer import future_for
 from ._ddp import DdpReplica, Wrapped, identity_of, is_sharded
 from ._trainer import Trainer
+from ._uncompiled import uncompiled_methods
+from ._work import Waits, Work
 
 _USE_SYNC = "use `--mode sync` without `--sync-every`"
 _SET_ROUND = "set the steps of a round with `--sync-every`"
-# DDP makes this many collective calls when it rearranges its buckets.
-_SETUP_CALLS = 2
+
+
+@uncompiled_methods
+class _Alone(dist.ProcessGroup):
+    """A group of one rank for DDP, which would otherwise wait in every step to find unused parameters."""
+
+    def __init__(self) -> None:
+        super().__init__(0, 1)  # type: ignore[call-arg]
+
+    def allreduce(self, tensors: list[torch.Tensor], opts: Any = None) -> Work:  # type: ignore[override]
+        done = Future[None]()
+        done.set_result(None)
+        return Work(done, tensors, "a local call", Waits(lambda _: None))
+
+    broadcast = allreduce  # type: ignore[assignment]
 
 
 class LocalTrainer(Trainer):
@@ -33,6 +50,8 @@ class LocalTrainer(Trainer):
 
     A training begins where DDP would first have averaged gradients, which all ranks reach together.
     """
+
+    has_local_gradients = True
 
     def __init__(self, launcher: Launcher, timeout: timedelta) -> None:
         super().__init__(launcher, timeout, "updates")
@@ -46,6 +65,7 @@ class LocalTrainer(Trainer):
         self._calls_before = self._calls_at_step = self._coupled_steps = 0
         # The checksums of the weights before the script loaded others. It may load the old ones again.
         self._before_load: dict[str, str] | None = None
+        self._alone = _Alone()
         self._observe_ddp(self._keep_local, self._flag)
 
     def _unsupported(self, what: str) -> Exception:
@@ -69,6 +89,7 @@ class LocalTrainer(Trainer):
         if uses_python_reducer(wrapper):
             raise self._unsupported('optimize_ddp="python_reducer"')
         wrapper.broadcast_buffers = False
+        set_reducer_group(wrapper, self._alone)
 
     def _keep_local(self, model: Wrapped, bucket: GradBucket) -> torch.futures.Future[torch.Tensor]:
         if model not in self._active:
@@ -155,7 +176,7 @@ class LocalTrainer(Trainer):
                 f"{self._flag} pushes after each epoch, but not every rank reads a DataLoader",
                 hint=_SET_ROUND,
             )
-        self._coupled_steps += self.link.calls > max(self._calls_at_step, self._calls_before + _SETUP_CALLS)
+        self._coupled_steps += self.link.calls > self._calls_at_step
         self._calls_at_step = self.link.calls
         self._strategy.work += work
         self._strategy.after_step(examples, loss)
@@ -167,6 +188,15 @@ class LocalTrainer(Trainer):
             # A script that takes one batch from each new iterator has no epochs.
             if (epoch := self.loaders.trained) is not None and epoch.is_at_last_batch:
                 self._strategy.await_epoch()
+
+    def _end_loop(self) -> None:
+        if self._strategy is not None:
+            self._strategy.after_batches()
+
+    def await_epoch(self, is_last: bool) -> None:
+        if self._strategy is not None:
+            self._forget_undone_load()
+            self._strategy.await_epoch(is_last)
 
     def _on_unclear_epoch(self, problem: str) -> None:
         if self.link.launcher.has_epoch_rounds:
@@ -182,7 +212,7 @@ class LocalTrainer(Trainer):
         if self.link.rank > 0:
             return None
         strategy.client.report_finished(strategy.progress.steps, self._coupled_steps, strategy.has_overlapped)
-        if (calls := self.link.calls - self._calls_before) > _SETUP_CALLS:
+        if calls := self.link.calls - self._calls_before:
             note(
                 f"besides its {strategy.progress.steps:,} local steps, the script made {calls:,} collective "
                 "calls, in each of which the workers waited for each other"

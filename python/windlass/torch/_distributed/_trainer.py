@@ -30,7 +30,7 @@ class Trainer(Rank):
     def __init__(self, launcher: Launcher, timeout: timedelta, share: str) -> None:
         super().__init__(launcher, timeout, share)
         self._steps = StepTracker(counts_each_optimizer=False)
-        self.loaders = Loaders(self._end_epoch, self._on_unclear_epoch)
+        self.loaders = Loaders(self._end_epoch, self._end_loop, self._on_unclear_epoch)
         # The models that were wrapped with no backward pass in between, such as the two of a GAN.
         self.latest: list[Wrapped] = []
         self._has_run_backward, self._step_count = False, 0
@@ -153,6 +153,9 @@ class Trainer(Rank):
 
     def _end_epoch(self) -> None:
         """Called after an epoch's last step."""
+
+    def _end_loop(self) -> None:
+        """Called after that, when the script is about to leave its loop over the batches."""
 
     def _on_unclear_epoch(self, problem: str) -> None:
         """Called if the end of an epoch was noticed late, or will not be noticed."""

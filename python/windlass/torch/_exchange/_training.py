@@ -17,6 +17,7 @@ from .._steps import Closure, StepTracker
 from ._events import TrainingEvents
 from ._inputs import InputCheck
 from ._manual import ManualUpdateCheck
+from ._schedules import Schedules
 
 
 class Training(TrainingEvents):
@@ -33,6 +34,8 @@ class Training(TrainingEvents):
         self.manual_update_check = ManualUpdateCheck(replica, strategy.averages)
         self.steps = StepTracker(counts_each_optimizer=True)
         self.privacy: Privacy | None = None
+        self.schedules = None if strategy.claims is None else Schedules(replica.state.optimizers)
+        replica.state.has_fixed_steps = self.schedules is None
         # The loaders whose latest batch has no gradient yet, and whether the script has loaded past one.
         self._unused: set[object] = set()
         self._has_read_ahead = False
@@ -66,6 +69,8 @@ class Training(TrainingEvents):
         self.strategy.prepare()
         self.steps.before_backward()
         self._unused.clear()
+        if self.schedules is not None:
+            self.schedules.on_training()
         if self._has_read_ahead and not self.batches and self.strategy.launcher.has_epoch_rounds:
             warn(
                 "prefetching",
@@ -120,6 +125,8 @@ class Training(TrainingEvents):
         self._unused.clear()
         self.input_check.on_step()
         self.replica.state.count_step(optimizer)
+        if self.schedules is not None:
+            self.schedules.after_step(optimizer)
 
     def finish(self) -> None:
         self.input_check.stop()

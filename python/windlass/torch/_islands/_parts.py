@@ -1,7 +1,7 @@
 """Loads the batches of an island's processes in lockstep."""
 
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from ..._batches import Epoch
@@ -41,7 +41,8 @@ class Parts(Fetcher):
     def draw_seed(self, is_repeated: bool = False) -> None:
         self.island.call(self._draw_seed, is_repeated)
 
-    def load(self, batches: list[Indices]) -> Iterator[list[int]]:
+    def load(self, batches: Iterable[Indices]) -> Iterator[list[int]]:
+        batches = list(batches)
         self.island.call(self._start_parts, batches)
         return map(self._load_parts, batches)
 

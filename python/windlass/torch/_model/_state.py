@@ -38,6 +38,8 @@ class TrainingState:
         self._steps = 0
         # True while this class calls an optimizer, whose hooks can then tell that it is not the script.
         self.is_busy = False
+        # False under `--balance`, where the number of steps does not tell how far a scheduler is.
+        self.has_fixed_steps = True
 
     def count_step(self, optimizer: Optimizer) -> None:
         """Records that an optimizer has stepped."""
@@ -52,7 +54,8 @@ class TrainingState:
     def steps_with_optimizer(self, scheduler: Any) -> bool:
         """Whether a scheduler steps after every optimizer step, rather than once per epoch."""
         is_declared = any(scheduler is declared for declared in self._schedulers)
-        return is_declared or self._steps > 1 and getattr(scheduler, "last_epoch", None) == self._steps
+        has_kept_up = self._steps > 1 and getattr(scheduler, "last_epoch", None) == self._steps
+        return self.has_fixed_steps and (is_declared or has_kept_up)
 
     def _objects(self) -> dict[tuple[Any, ...], Any]:
         names = {id(parameter): name for name, parameter in self._replica.parameters().items()}

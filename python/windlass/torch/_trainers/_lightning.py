@@ -26,6 +26,7 @@ from .._islands import _group
 from .._islands._training import IslandTraining
 from .._patches import Function, Patch
 from .._steps import examples_in
+from . import _lightning_steps
 from ._base import TrainerAdapter, may_have_own_data, study_metrics
 
 
@@ -119,6 +120,7 @@ def install() -> None:
             evaluations = _Evaluations()
             Patch(connector, "on_batch_start").install(evaluations.on_batch_start)
             Patch(connector, "log_eval_end_metrics").install(evaluations.on_end)
+        _lightning_steps.install(module.__name__.removesuffix(".trainer.trainer"))
 
     for name in LightningAdapter.modules:
         after_import(name, patch)

@@ -8,9 +8,12 @@ from collections.abc import Iterator, Mapping
 from types import ModuleType
 from typing import Any
 
+import torch
+
 from ..._errors import diagnostic
 from ..._runtime._imports import after_import
 from ..._runtime._replace import replaced
+from ..._session import session
 from ..._validation_log import is_usual_mean, log_validation
 from .._data._order import length_of
 from .._islands._training import IslandTraining
@@ -69,12 +72,51 @@ class TransformersAdapter(TrainerAdapter):
 
 
 def install() -> None:
-    """Reports every evaluation of a trainer's validation data."""
+    """Reports every evaluation of a trainer's validation data, and the end of its training."""
 
     def patch(module: ModuleType) -> None:
         Patch(module.CallbackHandler, "call_event").install(_Evaluations().call_event)
 
     after_import("transformers.trainer_callback", patch)
+    after_import("transformers.trainer", _uncouple)
+
+
+def _uncouple(module: ModuleType) -> None:
+    """Outside sync, keeps a trainer from waiting for the other ranks in every step, and in every log."""
+
+    def is_logging() -> bool:
+        caller = sys._getframe(3)  # Past the handler and its patch.
+        return session.driver.has_local_gradients and caller.f_code.co_name == "_maybe_log_save_evaluate"
+
+    def gather_loss(gather: Function, *args: Any, **kwargs: Any) -> Any:
+        if is_logging():
+            return next(value for value in args if isinstance(value, torch.Tensor))
+        return gather(*args, **kwargs)
+
+    def store_flos(store: Function, trainer: Any) -> None:
+        # The count keeps growing, until a checkpoint or the end of the training adds it up.
+        if not is_logging():
+            store(trainer)
+
+    def train(run: Function, trainer: Any, *args: Any, **kwargs: Any) -> Any:
+        if not (
+            session.driver.has_local_gradients and hasattr(trainer.args, "average_tokens_across_devices")
+        ):
+            return run(trainer, *args, **kwargs)
+        # A gradient that is not averaged belongs to this rank's tokens alone.
+        with replaced(trainer.args, average_tokens_across_devices=False):
+            return run(trainer, *args, **kwargs)
+
+    # Transformers 5 has made a function of the method.
+    patches: list[tuple[Any, str, Function]] = [
+        (module, "nested_gather", gather_loss),
+        (module.Trainer, "_nested_gather", gather_loss),
+        (module.Trainer, "store_flos", store_flos),
+        (module.Trainer, "train", train),
+    ]
+    for owner, name, handler in patches:
+        if hasattr(owner, name):
+            Patch(owner, name).install(handler)
 
 
 class _Evaluations:
@@ -88,7 +130,10 @@ class _Evaluations:
         if event in ("on_train_begin", "on_train_end", "on_evaluate"):
             with diagnostic():
                 self._observe(handler, event, _results(kwargs.get("metrics") or {}))
-        return call(handler, event, *args, **kwargs)
+        control = call(handler, event, *args, **kwargs)
+        if event == "on_step_end" and control.should_training_stop:
+            session.driver.await_epoch(is_last=True)
+        return control
 
     def _observe(self, handler: Any, event: str, metrics: dict[str, Any]) -> None:
         # A subclass may have an `evaluate` of its own, so only its variables tell which data it has read.

@@ -163,6 +163,14 @@ impl BlockingClient {
         self.drive_until_interrupted(|client| client.await_epoch(epoch))
     }
 
+    /// The blocking version of [`Client::report_wait`](crate::client::Client::report_wait).
+    ///
+    /// # Errors
+    /// The same as for the async version.
+    pub fn report_wait(&mut self, seconds: f64, could_balance: bool) -> Result<(), ClientError> {
+        self.drive_until_interrupted(|client| client.report_wait(seconds, could_balance))
+    }
+
     /// The blocking version of [`Client::report_step`](crate::client::Client::report_step).
     ///
     /// # Errors

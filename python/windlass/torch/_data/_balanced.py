@@ -1,0 +1,75 @@
+"""Loads an epoch under `--balance`, in which a worker claims each batch when it needs one."""
+
+from collections import deque
+from collections.abc import Iterator
+
+from ..._batches import Batch, Epoch
+from ..._errors import warn
+from ..._runtime._launcher import rank, world_size
+from ..._state._progress import Cursor
+from ..._strategies import Strategy
+from .._exchange._schedules import EpochProgress, Schedules
+from ._epochs import Fetcher
+from ._order import Batching, Division, Indices
+
+
+class BalancedEpoch(Epoch):
+    """An epoch whose offset counts this worker's batches. Its first one is fixed, so that none is empty."""
+
+    def __init__(
+        self, strategy: Strategy, cursor: Cursor, batching: Batching, fetcher: Fetcher, schedules: Schedules
+    ) -> None:
+        assert strategy.claims is not None
+        progress = strategy.progress
+        fetcher.draw_seed(is_repeated=cursor.is_resumed and progress.target is None)
+        if cursor.is_resumed and cursor.offset and progress.is_resized:
+            cursor.offset = 0
+            warn(
+                "resized-epoch",
+                "the number of workers has changed, so the interrupted epoch starts again",
+                hint="this is expected once, because the batches of the earlier workers are unknown",
+            )
+        self._claims, self._schedules = strategy.claims, schedules
+        self._number = progress.trained_number(cursor)
+        self._order, self.completed = batching.common(self._number), cursor.offset
+        own_length = batching.count(Division.SHARED, averages=False)
+        self.progress = EpochProgress(
+            len(self._order), own_length, cursor.is_resumed, progress.follows_empty_epoch
+        )
+        # The batches that are being loaded.
+        self._pending = deque[int]()
+        self._data = fetcher.load(self._claim())
+
+    @property
+    def first_indices(self) -> Indices:
+        """The examples of this worker's first batch."""
+        return self._order[rank() % world_size()]
+
+    def _claim(self) -> Iterator[Indices]:
+        own, taken = self._claims.own[self._number], self.completed
+        while True:
+            # A worker that accumulates gradients ends the epoch with a complete step.
+            per_step = self._schedules.steps.batches
+            if taken > len(own) and not self._claims.draw(self._number, per_step - (len(own) + 1) % per_step):
+                return
+            if taken <= len(own):
+                batch = world_size() + own[taken - 1] if taken else rank() % world_size()
+                if batch >= len(self._order):
+                    return
+                self._pending.append(batch)
+                taken += 1
+                yield self._order[batch]
+
+    def next(self) -> Batch | None:
+        for data in self._data:
+            progress = self.progress
+            progress.batch, progress.delivered = self._pending.popleft(), progress.delivered + 1
+            self._schedules.on_batch(progress)
+            return Batch(
+                data, int(self._order.sizes[progress.batch]), True, self.completed + progress.delivered
+            )
+        return None
+
+    def close(self, is_complete: bool) -> None:
+        """Called when the script has left its loop."""
+        self._schedules.end_epoch(self.progress, is_complete)

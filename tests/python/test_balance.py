@@ -1,0 +1,105 @@
+"""With `--balance`, fast workers take more of each epoch."""
+
+import pytest
+from faults import Trial
+from workspace import requires
+
+pytestmark = [pytest.mark.ci, requires("torch")]
+slow = pytest.mark.slow
+
+# Each example has its own weight, which counts how often it was trained on. A second group has the schedule.
+SCRIPT = """
+import sys, time, faults, torch, windlass
+from torch.utils.data import DataLoader
+processes, accumulated = map(int, sys.argv[1:])
+model = torch.nn.Linear(72, 1)
+torch.nn.init.zeros_(model.weight)
+optimizer = torch.optim.SGD([{"params": model.weight}, {"params": model.bias}], lr=1)
+loader = DataLoader(torch.eye(72), batch_size=2, shuffle=True, num_workers=processes)
+total = 3 * len(loader) // accumulated
+scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, [lambda _: 1, lambda step: 1 - step / total])
+for epoch in windlass.epochs(3):
+    for batch, inputs in enumerate(loader):
+        time.sleep(0.15 if windlass.rank() else 0.01)
+        (-model(inputs).sum()).backward()
+        if (batch + 1) % accumulated == 0:
+            optimizer.step()
+            optimizer.zero_grad()
+            scheduler.step()
+        faults.after_step(100 * epoch + batch, lr=scheduler.get_last_lr()[1])
+faults.save({"lr": scheduler.get_last_lr()[1], "weight": model.weight.detach()})
+"""
+FLAGS = "--workers 2 --mode async --balance"
+
+
+def trial_of(workspace, source=SCRIPT, processes=0, accumulated=1):
+    python, script = workspace.write(source)
+    return Trial(workspace, [python, "-m", "windlass", script, str(processes), str(accumulated)])
+
+
+def assert_complete(trial):
+    """Every example was trained on once per epoch, and the schedules have reached their ends."""
+    for rank in range(2):
+        assert trial.result(rank)["weight"].tolist() == [[3] * 72]
+        assert trial.result(rank)["lr"] == 0
+
+
+@pytest.mark.parametrize(("processes", "accumulated"), [(0, 1), (1, 2)])
+def test_the_fast_worker_takes_more_batches_and_the_schedule_follows_the_epoch(
+    workspace, processes, accumulated
+):
+    trial = trial_of(workspace, processes=processes, accumulated=accumulated)
+    assert "--balance" not in trial.run(FLAGS).stdout
+    assert_complete(trial)
+    fast, straggler = (trial.starts(rank)[0] for rank in range(2))
+    assert len(fast) > 2 * len(straggler)
+    for step in fast + straggler:
+        assert 0 <= 3 * (1 - step["lr"]) - step["step"] // 100 + 1e-9 <= 1 + 2e-9
+
+
+def test_a_restarted_worker_keeps_its_batches(workspace):
+    trial = trial_of(workspace)
+    trial.kill_worker(FLAGS, step=100, checkpoints=0)
+    assert len(trial.starts(1)) == 2
+    assert_complete(trial)
+
+
+def test_a_resumed_run_neither_repeats_nor_skips_a_batch(workspace):
+    trial = trial_of(workspace, processes=1)
+    trial.terminate(FLAGS, step=105, rank=0)
+    trial.resume()
+    assert len(trial.starts(0)) == 2
+    assert_complete(trial)
+
+
+def test_the_summary_names_the_flag_after_a_straggler(workspace):
+    trial = trial_of(workspace, SCRIPT.replace("epochs(3)", "epochs(1)"))
+    assert "`--balance` lets fast workers take more" in trial.run("--workers 2 --mode async").stdout
+
+
+@pytest.mark.parametrize(
+    ("flags", "old", "new", "message"),
+    [
+        ("--mode ssp", "", "", "`--balance` requires `--mode async`"),
+        ("--mode async --partition shards:2", "", "", "cannot be used with `--partition shards:2`"),
+        ("--mode async --in-flight 2", "", "", "cannot be used with `--in-flight 2`"),
+        (
+            "--mode async",
+            "torch.eye(72)",
+            "windlass.shard(torch.eye(72))",
+            "cannot move this script's examples",
+        ),
+        (
+            "--mode async",
+            "model =",
+            "torch.distributed.init_process_group(); model =",
+            "partitions its own data",
+        ),
+        ("--mode async", "scheduler.step()", "optimizer.param_groups[1]['lr'] /= 2", "by counting them"),
+    ],
+)
+def test_the_flag_is_rejected_where_it_cannot_work(workspace, flags, old, new, message):
+    trial = trial_of(workspace, SCRIPT.replace(old, new))
+    command = f"windlass train --workers 2 --balance {flags} --".split()
+    result = workspace.run(*command, *trial.command, env=trial.env, code=None)
+    assert result.returncode and message in " ".join(result.stderr.split())

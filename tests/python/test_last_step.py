@@ -1,0 +1,238 @@
+"""What a script validates and saves after its last step is the run's model, in every framework."""
+
+import numpy as np
+import pytest
+from workspace import requires
+
+pytestmark = pytest.mark.ci
+slow = pytest.mark.slow
+
+# Each of the 24 examples has its own weight, which grows by 1 with each epoch. The second worker is slow.
+COMMON = """
+import json, sys, time, numpy as np, windlass
+def pause():
+    time.sleep(0.02 * windlass.rank())
+def save(weights):
+    if windlass.rank() == 0:
+        with open("seen.json", "w") as file:
+            json.dump(np.ravel(weights).tolist(), file)
+"""
+TORCH = """
+import torch, torch.distributed as dist
+from torch.utils.data import DataLoader, DistributedSampler
+data, sampler = torch.eye(24), None
+model = net = torch.nn.Linear(24, 1, bias=False)
+torch.nn.init.zeros_(net.weight)
+if "ddp" in sys.argv:
+    dist.init_process_group("gloo")
+    model, sampler = torch.nn.parallel.DistributedDataParallel(net), DistributedSampler(data)
+optimizer = torch.optim.SGD(net.parameters(), lr=1)
+def step(inputs):
+    pause()
+    optimizer.zero_grad()
+    (-model(inputs).sum()).backward()
+    optimizer.step()
+"""
+EPOCHS = """
+loader = DataLoader(data, batch_size=2, sampler=sampler)
+for epoch in range(1, 3):
+    for inputs in loader:
+        step(inputs)
+save(net.weight.detach())
+"""
+STEPS = """
+for number in range(12):
+    step(data[windlass.rank() :: 2].view(6, 2, 24)[number % 6])
+save(net.weight.detach())
+"""
+KERAS = """
+import keras, windlass.keras
+layer = keras.layers.Dense(1, use_bias=False, kernel_initializer="zeros")
+model = keras.Sequential([keras.Input([24]), layer])
+model.compile(keras.optimizers.SGD(2.0), lambda _, output: -output)
+hooks = keras.callbacks.LambdaCallback(
+    on_train_batch_end=lambda *_, **__: pause(),
+    on_epoch_end=lambda *_, **__: save(model.get_weights()[0])
+)
+x, y = windlass.shard(np.eye(24), np.zeros(24))
+model.fit(x, y, batch_size=2, epochs=2, verbose=0, callbacks=[windlass.keras.Share(), hooks])
+"""
+JAX = """
+import jax.numpy as jnp, windlass.jax
+batches = windlass.shard(np.eye(24, dtype=np.float32)).reshape(6, 2, 24)
+share = windlass.jax.join({"weight": jnp.zeros(24)})
+params = share.params
+for epoch in windlass.epochs(2):
+    for batch in share.batches(batches):
+        pause()
+        params = share({"weight": params["weight"] + batch.sum(0)}, examples=2)
+save(params["weight"])
+"""
+TRANSFORMERS = """
+import torch, transformers
+class Model(torch.nn.Linear):
+    def forward(self, x, labels, **kwargs):
+        pause()
+        return {"loss": -super().forward(x).sum() * 2 / kwargs["num_items_in_batch"]}
+class Save(transformers.TrainerCallback):
+    def on_epoch_end(self, *_, **__):
+        save(model.weight.detach())
+model = Model(24, 1, bias=False)
+torch.nn.init.zeros_(model.weight)
+settings = transformers.TrainingArguments(
+    "out", use_cpu=True, num_train_epochs=2, per_device_train_batch_size=2, save_strategy="no",
+    logging_steps=1, optim="sgd", learning_rate=1, lr_scheduler_type="constant", max_grad_norm=0,
+)
+rows = [{"x": row, "labels": 0} for row in torch.eye(24)]
+transformers.Trainer(model, settings, train_dataset=rows, callbacks=[Save()]).train()
+"""
+LIGHTNING = """
+import lightning, torch
+class Model(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.weight = torch.nn.Parameter(torch.zeros(24))
+    def training_step(self, batch):
+        pause()
+        self.log("rank", float(self.global_rank), sync_dist=True, on_step=True, on_epoch=True)
+        if "calls" in sys.argv:
+            assert self.all_gather(self.global_rank).tolist() == [0, 1]
+        return -(batch @ self.weight).sum()
+    def on_train_epoch_end(self):
+        assert self.trainer.callback_metrics["rank_epoch"] == 0.5
+        save(self.weight.detach())
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), lr=1)
+trainer = lightning.Trainer(
+    devices=2, strategy="ddp", max_epochs=2, max_time="00:01:00:00", logger=False, enable_checkpointing=False
+)
+trainer.fit(Model(), torch.utils.data.DataLoader(torch.eye(24), batch_size=2))
+"""
+# With this, the outer step adds up the two updates, like async.
+DILOCO = "--mode diloco --optimizer sgd --lr 2"
+
+
+def train(workspace, flags, source, *arguments):
+    python, script = workspace.write(COMMON + source)
+    command = f"windlass train --workers 2 --run-dir run {flags} --".split()
+    workspace.run(*command, python, "-m", "windlass", script, *arguments, env={"KERAS_BACKEND": "jax"})
+
+
+def assert_saved_model_is_final(workspace):
+    (final,) = workspace.model().values()
+    assert workspace.json("seen.json") == final.ravel().tolist() == [2] * 24
+
+
+def coupled_steps(workspace):
+    (finished,) = (event for event in workspace.events("milestone") if event["reached"] == "finished")
+    return finished["coupled_steps"], finished["steps"]
+
+
+@requires("torch")
+@pytest.mark.parametrize(
+    ("flags", "loop", "form", "pushes"),
+    [
+        (f"{DILOCO} --sync-every 5", EPOCHS, "plain", 6),
+        (f"{DILOCO} --sync-every 5", EPOCHS, "ddp", 6),
+        ("--mode async --sync-every 5", STEPS, "ddp", 6),
+        ("--mode async", STEPS, "plain", 24),
+        pytest.param("--mode async --membership elastic", EPOCHS, "plain", 24, marks=slow),
+        pytest.param("--mode async --sync-every 4 --in-flight 2", EPOCHS, "plain", 6, marks=slow),
+    ],
+    ids=["diloco", "diloco-ddp", "async-ddp-steps", "async-steps", "elastic", "in-flight"],
+)
+def test_a_plain_loop_ends_with_the_final_model_and_adds_no_round(workspace, flags, loop, form, pushes):
+    train(workspace, flags, TORCH + loop, form)
+    assert_saved_model_is_final(workspace)
+    assert workspace.summary()["pushes"] == pushes
+
+
+@pytest.mark.parametrize(
+    ("source", "flags"),
+    [
+        pytest.param(KERAS, DILOCO, marks=requires("keras", "jax"), id="keras-diloco"),
+        pytest.param(KERAS, "--mode async", marks=[requires("keras", "jax"), slow], id="keras-async"),
+        pytest.param(JAX, DILOCO, marks=[requires("jax"), slow], id="jax-diloco"),
+        pytest.param(JAX, "--mode async --staleness-scaling none", marks=requires("jax"), id="jax-async"),
+    ],
+)
+def test_keras_and_jax_end_with_the_final_model(workspace, source, flags):
+    train(workspace, flags, source)
+    assert_saved_model_is_final(workspace)
+
+
+@pytest.mark.parametrize("flags", ["--mode async --sync-every 5", pytest.param("--mode async", marks=slow)])
+@pytest.mark.parametrize(
+    "source",
+    [
+        pytest.param(TRANSFORMERS, marks=requires("transformers"), id="transformers"),
+        pytest.param(LIGHTNING, marks=requires("lightning"), id="lightning"),
+    ],
+)
+def test_a_trainer_waits_at_its_end_but_not_in_its_steps(workspace, source, flags):
+    train(workspace, flags, source)
+    assert_saved_model_is_final(workspace)
+    coupled, steps = coupled_steps(workspace)
+    # The mean of the first epoch is a collective call.
+    assert coupled <= 1 and steps == 12
+
+
+@slow
+@requires("lightning")
+def test_a_collective_of_the_script_keeps_its_meaning_in_a_trainer(workspace):
+    train(workspace, "--mode async", LIGHTNING, "calls")
+    assert coupled_steps(workspace)[0] >= 11
+
+
+@requires("torch")
+def test_an_elastic_run_does_not_wait_for_a_lost_worker(workspace):
+    dies = EPOCHS.replace("step(inputs)", "step(inputs), windlass.rank() and os.kill(os.getpid(), 9)")
+    train(workspace, "--mode async --membership elastic --restarts 0", "import os" + TORCH + dies)
+    assert np.count_nonzero(np.array(workspace.json("seen.json")) == 2) == 12
+
+
+@requires("torch")
+def test_the_report_has_a_final_value_only_for_the_final_model(workspace):
+    logs = "windlass.log(loss=-net.weight.sum().item())"
+    hidden = EPOCHS.replace("range(1, 3)", "iter([1, 2])").replace("save(net.weight.detach())", logs)
+    python, script = workspace.write(COMMON + TORCH + hidden)
+    command = "windlass compare --modes async,diloco --workers 2 --no-baselines --metric loss --out out --"
+    output = workspace.run(*command.split(), python, "-m", "windlass", script).stdout
+    ends = {
+        mode["name"]: mode["runs"][0]["at_end"]["loss"] for mode in workspace.json("out/report.json")["modes"]
+    }
+    assert ends == {"async": -48, "diloco": None}
+    assert "diloco with no final value" in " ".join(output.split())
+
+
+LOOPS = """
+from windlass._runtime._plain_loops import LastStep
+last, settings = LastStep(), {"stop": 9}
+def step(*place):
+    if last.is_now():
+        print(*place)
+def epoch_of(number):
+    for batch in "ab":
+        if batch == "b" and last.ends_batches():
+            print(number, batch)
+"""
+
+
+@pytest.mark.parametrize(
+    ("loops", "expected"),
+    [
+        # A GAN takes two steps in each iteration.
+        (
+            "for e in range(2):\n for i in range(1, settings['stop'], 3): step(e, i, 0), step(e, i, 1)",
+            "1 7 1",
+        ),
+        ("for e in range(len('abc')): epoch_of(e)", "2 b"),
+        ("epoch_of(0); epoch_of(1)", "0 b"),
+        ("[epoch_of(e) for e in range(3)]", ""),
+        ("e = 0\nwhile e < 3: epoch_of(e := e + 1)", ""),
+        ("for e in range(settings.pop('stop')): epoch_of(e)", ""),
+        ("for e in range(3): epoch_of(e := None)", ""),
+    ],
+)
+def test_the_last_step_is_read_from_the_bounds_of_all_loops(workspace, loops, expected):
+    assert workspace.run(*workspace.write(LOOPS + loops)).stdout.strip() == expected
