@@ -57,8 +57,9 @@ def test_the_fast_worker_takes_more_batches_and_the_schedule_follows_the_epoch(
         assert 0 <= 3 * (1 - step["lr"]) - step["step"] // 100 + 1e-9 <= 1 + 2e-9
 
 
-def test_a_restarted_worker_keeps_its_batches(workspace):
-    trial = trial_of(workspace)
+@pytest.mark.parametrize("processes", [0, pytest.param(1, marks=slow)])
+def test_a_restarted_worker_keeps_its_batches(workspace, processes):
+    trial = trial_of(workspace, processes=processes)
     trial.kill_worker(FLAGS, step=100, checkpoints=0)
     assert len(trial.starts(1)) == 2
     assert_complete(trial)

@@ -81,7 +81,7 @@ def test_the_model_file_has_every_step_of_every_worker(workspace, workers, flags
     torch.testing.assert_close(final_model(workspace), dict(expected), atol=1e-5, rtol=0)
     assert workspace.summary()["examples"] == 120 * workers
     own = torch.load(workspace.path / "own-0.pt")
-    assert torch.allclose(own["0.weight"], expected["0.weight"], atol=1e-5) == (15 % interval == 0)
+    assert torch.allclose(own["0.weight"], expected["0.weight"], atol=1e-5)
 
 
 @pytest.mark.parametrize(

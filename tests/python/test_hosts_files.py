@@ -161,7 +161,8 @@ run.finish()"""
     project.write({"train.py": TRAINING, "new.py": ""})
     errors = project.train(hosts="--hosts vm1,vm0", code=2)
     assert "a detached job on vm0" in errors
-    assert set(project.copied()) == {"train.py"} and not project.copied("vm1")
+    assert set(project.copied()) == {"train.py"}
+    assert not list((project.workspace.path / "vm1").rglob("*.py"))
     project.start(errors.partition("&& windlass ")[2]).finish()
     project.train()
     assert "new.py" in project.copied()

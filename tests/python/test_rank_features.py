@@ -110,7 +110,8 @@ def measure_steps(name, wrap):
     unit, x = sum(p.nbytes for p in model.parameters()), torch.randn(2, 64).cuda()
     model = wrap(model)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    for _ in range(3):
+    # Windlass cannot tell which of these steps is the last, so DiLoCo does not synchronize in it.
+    for _ in "abc":
         with measuring(name, unit):
             optimizer.zero_grad()
             (loss := model(x).square().mean()).backward()

@@ -26,7 +26,7 @@ class Script:
 
     def __init__(self):
         self.events, self.warnings = [], []
-        self._loaders = Loaders(lambda: self.events.append("end"), self.warnings.append)
+        self._loaders = Loaders(lambda: self.events.append("end"), lambda: None, self.warnings.append)
         self.backward = self._loaders.after_backward
 
     def step(self):

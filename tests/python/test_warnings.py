@@ -247,7 +247,8 @@ def test_a_script_silences_a_warning_by_its_name(workspace):
 
 @requires("torch")
 def test_a_script_that_cannot_see_the_final_model_is_told_where_it_is(workspace):
-    done = workspace.train(TORCH.format(body="train(join())"), "--workers 2 --servers 1 --sync-every 50")
+    body = "while True:\n    train(join())\n    break"
+    done = workspace.train(TORCH.format(body=body), "--workers 2 --servers 1 --sync-every 50")
     assert "the final model is model.safetensors" in done.stderr
 
 

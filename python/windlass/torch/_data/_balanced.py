@@ -34,7 +34,7 @@ class BalancedEpoch(Epoch):
         self._order, self.completed = batching.common(self._number), cursor.offset
         own_length = batching.count(Division.SHARED, averages=False)
         self.progress = EpochProgress(
-            len(self._order), own_length, cursor.is_resumed, progress.follows_empty_epoch
+            self._number, len(self._order), own_length, cursor.is_resumed, progress.follows_empty_epoch
         )
         # The batches that are being loaded.
         self._pending = deque[int]()

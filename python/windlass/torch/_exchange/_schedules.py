@@ -20,6 +20,7 @@ from .._patches import Function, Patch
 class EpochProgress:
     """How far one worker is in an epoch."""
 
+    number: int
     # The batches of all workers, and the result of `len(loader)`, from which the script builds its schedule.
     length: int
     own_length: int
@@ -126,10 +127,11 @@ class Schedules:
     def _advance(self, scheduler: LRScheduler, epoch: EpochProgress, batches: int) -> None:
         per_epoch = max(epoch.own_length // self._followed[scheduler].batches, 1)
         start = self._starts[scheduler]
+        # A restarted worker has the scheduler as of some point in the epoch in which it was interrupted.
         if epoch.is_resumed:
             start -= start % per_epoch
         elif epoch.follows_resumed:
-            start += -start % per_epoch
+            start = min(start - start % per_epoch + per_epoch, epoch.number * per_epoch)
         self._is_stepping, self._rates = True, {}
         try:
             # PyTorch warns when a scheduler steps before its optimizer.
