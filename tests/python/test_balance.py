@@ -29,6 +29,13 @@ for epoch in windlass.epochs(3):
         faults.after_step(100 * epoch + batch, lr=scheduler.get_last_lr()[1])
 faults.save({"lr": scheduler.get_last_lr()[1], "weight": model.weight.detach()})
 """
+DDP = (
+    SCRIPT.replace("model =", "torch.distributed.init_process_group()\nmodel =")
+    .replace("shuffle=True", "sampler=torch.utils.data.DistributedSampler(range(72))")
+    .replace("total =", "wrapper = torch.nn.parallel.DistributedDataParallel(model)\ntotal =")
+    .replace("windlass.epochs(3):", "range(3):\n    loader.sampler.set_epoch(epoch)")
+    .replace("-model(", "-wrapper(")
+)
 FLAGS = "--workers 2 --mode async --balance"
 
 
@@ -44,11 +51,12 @@ def assert_complete(trial):
         assert trial.result(rank)["lr"] == 0
 
 
-@pytest.mark.parametrize(("processes", "accumulated"), [(0, 1), (1, 2)])
+@pytest.mark.parametrize("source", [SCRIPT, DDP], ids=["plain", "ddp"])
+@pytest.mark.parametrize(("processes", "accumulated"), [pytest.param(0, 1, marks=slow), (1, 2)])
 def test_the_fast_worker_takes_more_batches_and_the_schedule_follows_the_epoch(
-    workspace, processes, accumulated
+    workspace, source, processes, accumulated
 ):
-    trial = trial_of(workspace, processes=processes, accumulated=accumulated)
+    trial = trial_of(workspace, source, processes, accumulated)
     assert "--balance" not in trial.run(FLAGS).stdout
     assert_complete(trial)
     fast, straggler = (trial.starts(rank)[0] for rank in range(2))
@@ -73,34 +81,30 @@ def test_a_resumed_run_neither_repeats_nor_skips_a_batch(workspace):
     assert_complete(trial)
 
 
-def test_the_summary_names_the_flag_after_a_straggler(workspace):
-    trial = trial_of(workspace, SCRIPT.replace("epochs(3)", "epochs(1)"))
+@pytest.mark.parametrize("source", [SCRIPT, pytest.param(DDP, marks=slow)], ids=["plain", "ddp"])
+def test_the_summary_names_the_flag_after_a_straggler(workspace, source):
+    trial = trial_of(workspace, source.replace("(3):", "(1):"))
     assert "`--balance` lets fast workers take more" in trial.run("--workers 2 --mode async").stdout
 
 
 @pytest.mark.parametrize(
-    ("flags", "old", "new", "message"),
+    ("flags", "source", "message"),
     [
-        ("--mode ssp", "", "", "`--balance` requires `--mode async`"),
-        ("--mode async --partition shards:2", "", "", "cannot be used with `--partition shards:2`"),
-        ("--mode async --in-flight 2", "", "", "cannot be used with `--in-flight 2`"),
+        ("--mode ssp", SCRIPT, "`--balance` requires `--mode async`"),
+        ("--mode async --partition shards:2", SCRIPT, "cannot be used with `--partition shards:2`"),
+        ("--mode async --in-flight 2", SCRIPT, "cannot be used with `--in-flight 2`"),
+        ("--mode async", SCRIPT.replace("torch.eye(72)", "windlass.shard(torch.eye(72))"), "cannot move"),
         (
             "--mode async",
-            "torch.eye(72)",
-            "windlass.shard(torch.eye(72))",
-            "cannot move this script's examples",
+            SCRIPT.replace("scheduler.step()", "optimizer.param_groups[1]['lr'] /= 2"),
+            "counting",
         ),
-        (
-            "--mode async",
-            "model =",
-            "torch.distributed.init_process_group(); model =",
-            "partitions its own data",
-        ),
-        ("--mode async", "scheduler.step()", "optimizer.param_groups[1]['lr'] /= 2", "by counting them"),
+        ("--mode async", DDP.replace("scheduler.step()", "torch.distributed.barrier()"), "between its steps"),
     ],
+    ids=["ssp", "partition", "in-flight", "shard", "own-schedule", "collective"],
 )
-def test_the_flag_is_rejected_where_it_cannot_work(workspace, flags, old, new, message):
-    trial = trial_of(workspace, SCRIPT.replace(old, new))
+def test_the_flag_is_rejected_where_it_cannot_work(workspace, flags, source, message):
+    trial = trial_of(workspace, source)
     command = f"windlass train --workers 2 --balance {flags} --".split()
     result = workspace.run(*command, *trial.command, env=trial.env, code=None)
     assert result.returncode and message in " ".join(result.stderr.split())

@@ -108,7 +108,7 @@ pub(crate) struct ModeFlags {
     /// Let the fast workers of a script take more of each epoch, in async
     ///
     /// Each worker claims the epoch's next batch when it needs one, so its number of steps varies. This requires a
-    /// PyTorch DataLoader that Windlass partitions. The workers of built-in models always share the work by speed.
+    /// PyTorch DataLoader over the whole dataset. The workers of built-in models always share the work by speed.
     #[arg(long)]
     pub(crate) balance: bool,
 }

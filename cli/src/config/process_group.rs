@@ -9,12 +9,11 @@ use crate::args::Flag;
 
 const OWN_CHECKPOINTS: &str = "the script saves and loads its own checkpoints";
 /// The flags that would have no effect, and why.
-const IGNORED_FLAGS: [(&str, &str); 10] = [
+const IGNORED_FLAGS: [(&str, &str); 9] = [
     ("init-from", OWN_CHECKPOINTS),
     ("checkpoints", OWN_CHECKPOINTS),
     ("keep", OWN_CHECKPOINTS),
     ("partition", "the script partitions its own data"),
-    ("balance", "the script partitions its own data"),
     ("evaluate-every", "the script evaluates its own model"),
     ("target", "the script evaluates its own model"),
     ("sampler", "every worker takes part in every round"),

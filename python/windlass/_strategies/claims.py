@@ -1,9 +1,12 @@
 """Hands out the batches of an epoch to whichever worker asks first, for `--balance`."""
 
 import contextlib
+import itertools
 import os
 import struct
 from collections import defaultdict
+from collections.abc import Callable, Iterator
+from pathlib import Path
 
 from .._runtime._connection import Connection
 from .store import CoordinatorStore
@@ -25,24 +28,40 @@ class Claims:
     next number. A worker keeps its numbers across restarts, so the coordinator needs no memory of them.
     """
 
-    def __init__(self, connection: Connection, training: int) -> None:
+    def __init__(self, connection: Connection, training: int, is_saved: bool = True) -> None:
+        """Workers that always restart together, and then number their epochs from 0, save nothing."""
         link = connection.launcher
         self._client, self._store = connection.client, CoordinatorStore(connection)
         self._training, self._key = training, f"claims of training {training}"
-        self._path = link.directory / f"worker-{link.rank}-of-{link.size}.claims"
+        self._path = (
+            link.directory / f"worker-{link.rank}-of-{link.size}.claims" if is_saved else Path(os.devnull)
+        )
         self._file: int | None = None
-        self.own = defaultdict[int, list[int]](list)
+        self._own = defaultdict[int, list[int]](list)
         # Each worker's latest post, which stands in for one that a recovery has lost.
         self._posts: dict[int, dict[int, int]] = {}
         with contextlib.suppress(OSError):
             saved = self._path.read_bytes()
             for stage, epoch, number in _CLAIM.iter_unpack(saved[: len(saved) - len(saved) % _CLAIM.size]):
                 if stage == training:
-                    self.own[epoch].append(number)
+                    self._own[epoch].append(number)
         self._client.post(self._key, self._post())
 
-    def draw(self, epoch: int, count: int) -> bool:
-        """Adds this many consecutive numbers to `own`. Returns False if the others are far past the epoch."""
+    def numbers(self, epoch: int, fixed: int, per_step: Callable[[], int], start: int = 0) -> Iterator[int]:
+        """Yields this worker's numbers from the index `start` on, and draws more when they are needed.
+
+        The worker also has `fixed` batches without a number. If it accumulates `per_step()` batches, it draws
+        enough for a complete step.
+        """
+        own = self._own[epoch]
+        for index in itertools.count(start):
+            while index >= len(own):
+                if not self._draw(epoch, per_step() - (fixed + len(own)) % per_step()):
+                    return
+            yield own[index]
+
+    def _draw(self, epoch: int, count: int) -> bool:
+        """Returns False if other workers are far past the epoch."""
         if not self._posts:
             # In a run that resumes, a worker that is still starting has numbers too.
             self._store.exchange(self._key, self._post(), _START_SECONDS)
@@ -53,7 +72,7 @@ class Claims:
             return False
         end = sum(counts.get(epoch, 0) for counts in self._posts.values())
         numbers = range(end - count, end)
-        self.own[epoch] += numbers
+        self._own[epoch] += numbers
         # A full disk does not stop training.
         with contextlib.suppress(OSError):
             if self._file is None:
@@ -62,6 +81,6 @@ class Claims:
         return True
 
     def _post(self, epoch: int = 0, added: int = 0) -> bytes:
-        last = max([epoch, *self.own])
+        last = max([epoch, *self._own])
         epochs = range(last - _POSTED_EPOCHS + 1, last + 1)
-        return b"".join(_COUNT.pack(e, len(self.own.get(e, ())) + added * (e == epoch)) for e in epochs)
+        return b"".join(_COUNT.pack(e, len(self._own.get(e, ())) + added * (e == epoch)) for e in epochs)

@@ -100,8 +100,8 @@ class Pushing(Finishing):
         if self.launcher.balances and not self.progress.has_shared_epoch:
             raise refused(
                 "`--balance` cannot move this script's examples between workers",
-                hint="remove the flag, or train on a PyTorch DataLoader over a whole map-style dataset, with "
-                "one process per worker, and without windlass.shard(), DistributedSampler or partition=False",
+                hint="remove the flag; it requires the script's own loop over a PyTorch DataLoader, the "
+                "whole map-style dataset on every worker, and one process per worker",
             )
         self._stepping_thread = threading.get_ident()
         if self._is_catching_up and self.has_loaded_weights:

@@ -4,6 +4,7 @@ from collections.abc import Callable
 
 from .._runtime._connection import Connection
 from .._state._replica import Replica
+from .claims import Claims
 from .updates import Updates
 
 
@@ -26,6 +27,8 @@ class RankUpdates(Updates):
         if self.launcher.rank == 0:
             self._assign()
         self._barrier("waiting for the initial parameters")
+        if self.launcher.balances:
+            self.claims = Claims(self.connection, 0, is_saved=False)
         self._declare_constants(self.replica.read(self._candidates()))
         self._record_step(self.client.pull(self.values))
         # The first forward pass has run, so each rank's statistics are already part of its first update.

@@ -13,7 +13,7 @@ from torch.distributed.algorithms.join import Join
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
-from torch.utils.data import DataLoader
+from torch.utils.data import BatchSampler, DataLoader
 
 from .._runtime._replace import replaced
 from . import _compat
@@ -82,6 +82,7 @@ LOADER_LENGTH = Patch(DataLoader, "__len__")
 LOADER_ITER = Patch(DataLoader, "__iter__")
 LOADER_NEXT = Patch(_compat.LoaderIterator, "__next__")
 LOADER_NEXT_INDICES = Patch(*_compat.NEXT_INDICES)
+BATCH_SAMPLER_ITER = Patch(BatchSampler, "__iter__")
 LOADER_PROCESSES = Patch(*_compat.START_PROCESSES)
 SCALER_STEP = Patch(torch.amp.GradScaler, "step")
 # Scripts often import clip_grad_norm_ by name, so the function that it calls is replaced.

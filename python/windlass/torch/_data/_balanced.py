@@ -1,5 +1,6 @@
 """Loads an epoch under `--balance`, in which a worker claims each batch when it needs one."""
 
+import itertools
 from collections import deque
 from collections.abc import Iterator
 
@@ -46,19 +47,14 @@ class BalancedEpoch(Epoch):
         return self._order[rank() % world_size()]
 
     def _claim(self) -> Iterator[Indices]:
-        own, taken = self._claims.own[self._number], self.completed
-        while True:
-            # A worker that accumulates gradients ends the epoch with a complete step.
-            per_step = self._schedules.steps.batches
-            if taken > len(own) and not self._claims.draw(self._number, per_step - (len(own) + 1) % per_step):
+        first = [] if self.completed else [rank() % world_size()]
+        per_step, start = self._schedules.batches_per_step, max(self.completed - 1, 0)
+        claimed = (world_size() + n for n in self._claims.numbers(self._number, 1, per_step, start))
+        for batch in itertools.chain(first, claimed):
+            if batch >= len(self._order):
                 return
-            if taken <= len(own):
-                batch = world_size() + own[taken - 1] if taken else rank() % world_size()
-                if batch >= len(self._order):
-                    return
-                self._pending.append(batch)
-                taken += 1
-                yield self._order[batch]
+            self._pending.append(batch)
+            yield self._order[batch]
 
     def next(self) -> Batch | None:
         for data in self._data:

@@ -76,12 +76,16 @@ class Link:
 
     def barrier(self, activity: str, flag: bool = False) -> bool:
         """Waits for all ranks, after the default group's calls. Returns whether any has set the flag."""
-        began, message = time.monotonic(), b"1" if flag else b""
+        return any(self.gather(activity, b"1" if flag else b""))
+
+    def gather(self, activity: str, message: bytes) -> list[bytes]:
+        """Like `barrier`, but returns the message of each rank."""
+        began = time.monotonic()
         messages = self.world.submit(
             lambda group: group.gather(message, None, activity), self.timeout
         ).result()
         self.waits.end(began)
-        return any(messages)
+        return messages
 
     def wait_for_collectives(self) -> None:
         """Waits until the collective calls of all groups have ended."""

@@ -1,5 +1,6 @@
 """Watches a script's data loaders without changing them, to count its examples and find its epochs."""
 
+import functools
 import weakref
 from collections import deque
 from collections.abc import Callable
@@ -15,6 +16,7 @@ from .. import _patches
 from .._compat import LoaderIterator, index_source_of, position_of, sampler_of
 from .._data._order import length_of
 from .._steps import examples_in
+from ._balancing import Balancing
 from ._uncompiled import uncompiled
 
 # The attributes of a loader's iterator that hold its `_Epoch`, and the sizes of its next batches.
@@ -26,6 +28,7 @@ class _Epoch:
 
     def __init__(self, iterator: LoaderIterator, dataset: Any) -> None:
         self._iterator, self.dataset_id = weakref.ref(iterator), id(dataset)
+        self.sampler = sampler_of(iterator)
         # A summary of the dataset, if the ranks partition it by position and have yet to compare it.
         self.common_dataset: Fingerprint = []
         self.unloaded = length_of(iterator)
@@ -86,11 +89,14 @@ class Loaders:
         self._steps_per_batch = 1
         # Whether some ranks load batches for others, so that their sizes say nothing about a rank's steps.
         self.are_shared = False
+        self.balancing: Balancing | None = None
         _patches.LOADER_NEXT.install(self._next_batch)
         _patches.LOADER_NEXT_INDICES.install(_next_indices)
 
     @uncompiled
     def _next_batch(self, fetch: Callable[..., Any], iterator: LoaderIterator) -> Any:
+        if self.balancing is not None:
+            fetch = functools.partial(self.balancing.fetch, fetch)
         if not torch.is_grad_enabled():
             return _with_size(fetch(iterator), iterator)[0]
         epoch = self._epoch_of(iterator)
@@ -117,6 +123,8 @@ class Loaders:
         epoch: _Epoch | None = getattr(iterator, _EPOCH, None) if yielded else None
         if epoch is None:
             setattr(iterator, _EPOCH, epoch := _Epoch(iterator, dataset))
+            if self.balancing is not None:
+                epoch.unloaded = None
             if previous is None and _is_distributed(sampler_of(iterator)):
                 epoch.common_dataset = _agreement.describe_dataset(dataset)
             self._read = [other for other in self._read if other.dataset_id != id(dataset)]

@@ -20,7 +20,9 @@ from ..._state._variables import Variables
 from ..._strategies import RankUpdates
 from .. import _registry, _validation
 from .._compat import is_in_join, set_reducer_group, uses_python_reducer
+from .._trainers import calling_trainer
 from .._transfer import future_for
+from ._balancing import Balancing, is_movable
 from ._ddp import DdpReplica, Wrapped, identity_of, is_sharded
 from ._trainer import Trainer
 from ._uncompiled import uncompiled_methods
@@ -66,6 +68,12 @@ class LocalTrainer(Trainer):
         # The checksums of the weights before the script loaded others. It may load the old ones again.
         self._before_load: dict[str, str] | None = None
         self._alone = _Alone()
+        self._balancing = self.loaders.balancing = Balancing(self.link) if launcher.balances else None
+        # The epochs of the latest backward pass and of the latest step, and whether the script has made a
+        # collective call between two steps of one epoch.
+        self._epoch: object = None
+        self._stepped_epoch: object = None
+        self._has_calls_in_epochs = False
         self._observe_ddp(self._keep_local, self._flag)
 
     def _unsupported(self, what: str) -> Exception:
@@ -106,9 +114,23 @@ class LocalTrainer(Trainer):
             is_new = any(model in self.latest and model not in self._models for model in active)
             models = self.latest if is_new else self._models
             self._begin([*models, *(model for model in active if model not in models)])
+            self._epoch = None
         elif self._strategy is not None and active:
             self._forget_undone_load()
             self._strategy.before_step()
+        self._notice_epoch()
+
+    def _notice_epoch(self) -> None:
+        if self._balancing is not None:
+            self._balancing.schedules.on_training()
+        if self._strategy is None or (epoch := self.loaders.current) is None or epoch is self._epoch:
+            return
+        self._epoch = epoch
+        # A trainer stops after its own number of batches.
+        is_shared = is_movable(epoch.sampler, self.link.size) and calling_trainer() is None
+        self._strategy.progress.has_shared_epoch = is_shared and not self._has_calls_in_epochs
+        if is_shared and self._balancing is not None and self._strategy.claims is not None:
+            self._balancing.begin_claims(epoch.sampler, self._strategy.claims)
 
     def _begin(self, models: list[Wrapped]) -> None:
         link = self.link
@@ -162,6 +184,8 @@ class LocalTrainer(Trainer):
             is_pipeline = "torch.distributed.pipelining" in sys.modules and not self.latest
             raise self._unsupported("pipeline parallelism") if is_pipeline else self._no_ddp()
         self._strategy.momenta[id(optimizer)] = _registry.momentum_of(optimizer)
+        if self._balancing is not None:
+            self._balancing.schedules.after_step(optimizer)
 
     def _no_ddp(self) -> Exception:
         return refused(
@@ -176,10 +200,22 @@ class LocalTrainer(Trainer):
                 f"{self._flag} pushes after each epoch, but not every rank reads a DataLoader",
                 hint=_SET_ROUND,
             )
-        self._coupled_steps += self.link.calls > self._calls_at_step
-        self._calls_at_step = self.link.calls
+        self._count_calls(self._strategy)
         self._strategy.work += work
         self._strategy.after_step(examples, loss)
+
+    def _count_calls(self, strategy: RankUpdates) -> None:
+        has_called, self._calls_at_step = self.link.calls > self._calls_at_step, self.link.calls
+        self._coupled_steps += has_called
+        if has_called and self._epoch is self._stepped_epoch:
+            self._has_calls_in_epochs, strategy.progress.has_shared_epoch = True, False
+            if self._balancing is not None:
+                raise refused(
+                    "`--balance` gives the ranks different numbers of steps, but the script makes collective "
+                    "calls between its steps",
+                    hint="make these calls after the loop over the batches, or remove the flag",
+                )
+        self._stepped_epoch = self._epoch
 
     def _end_epoch(self) -> None:
         if self._strategy is not None:

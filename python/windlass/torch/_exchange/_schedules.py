@@ -25,8 +25,8 @@ class EpochProgress:
     length: int
     own_length: int
     # Whether the worker has resumed within this epoch, or after its last batch of the previous one.
-    is_resumed: bool
-    follows_resumed: bool
+    is_resumed: bool = False
+    follows_resumed: bool = False
     # The number of the current batch among those of all workers.
     batch: int = 0
     # This worker's batches so far, and those of them that ended with an optimizer step.
@@ -58,7 +58,7 @@ class Schedules:
     """The schedulers of a training. One that the script calls with each step follows the epoch instead."""
 
     def __init__(self, optimizers: Callable[[], list[Optimizer]]) -> None:
-        self._optimizers, self.steps = optimizers, Rhythm()
+        self._optimizers, self._steps = optimizers, Rhythm()
         # The epochs of the latest batch, and of the latest batch that the script has trained on.
         self._loaded: EpochProgress | None = None
         self._epoch: EpochProgress | None = None
@@ -68,6 +68,10 @@ class Schedules:
         # The learning rates at each optimizer's last step, and the steps in a row that have had new ones.
         self._rates: dict[int, tuple[list[float], int]] = {}
         self._is_stepping = False
+
+    def batches_per_step(self) -> int:
+        """Returns how many batches the script accumulates, as far as that is known."""
+        return self._steps.batches
 
     def on_batch(self, epoch: EpochProgress) -> None:
         """Called before a loader yields a batch."""
@@ -88,7 +92,7 @@ class Schedules:
         self.on_training()
         if self._epoch is None:
             return
-        self._epoch.stepped += self.steps.record(self._epoch)
+        self._epoch.stepped += self._steps.record(self._epoch)
         rates = [float(group["lr"]) for group in optimizer.param_groups if "lr" in group]
         earlier, changes = self._rates.get(id(optimizer), (rates, 0))
         self._rates[id(optimizer)] = rates, (changes + 1 if rates != earlier else 0)
