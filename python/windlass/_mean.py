@@ -17,8 +17,8 @@ def mean(value: Any, weight: float | None = None) -> Any:
     """Returns the weighted mean of a number or an array over all workers.
 
     Use it for every decision that depends on a worker's own data, such as early stopping, so that all workers
-    decide alike. Every worker must make the same calls. In modes where workers do not wait for each other,
-    the mean uses each worker's latest value from the same line of the script.
+    decide alike. Every worker must make the same calls. Where workers do not wait for each other, as
+    within an epoch of async, the mean uses each worker's latest value from the same line of the script.
 
     In a study, it pools statistics of the sites' data before training begins, and a site that restarts or
     comes late gets the same results. Afterward, it warns and returns the site's own value.

@@ -16,13 +16,13 @@ model = torch.nn.Linear(72, 1)
 torch.nn.init.zeros_(model.weight)
 optimizer = torch.optim.SGD([{"params": model.weight}, {"params": model.bias}], lr=1)
 loader = DataLoader(torch.eye(72), batch_size=2, shuffle=True, num_workers=processes)
-total = 3 * len(loader) // accumulated
+total = 3 * (len(loader) // accumulated)
 scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, [lambda _: 1, lambda step: 1 - step / total])
 for epoch in windlass.epochs(3):
     for batch, inputs in enumerate(loader):
         time.sleep(0.15 if windlass.rank() else 0.01)
         (-model(inputs).sum()).backward()
-        if (batch + 1) % accumulated == 0:
+        if (batch + 1) % accumulated == 0 or batch + 1 == len(loader):
             optimizer.step()
             optimizer.zero_grad()
             scheduler.step()
@@ -36,6 +36,8 @@ DDP = (
     .replace("windlass.epochs(3):", "range(3):\n    loader.sampler.set_epoch(epoch)")
     .replace("-model(", "-wrapper(")
 )
+LOOP = "for batch, inputs in enumerate(loader):"
+COUNTING_LOOP = "batches = iter(loader)\n    for batch in range(9):\n        inputs = next(batches)"
 FLAGS = "--workers 2 --mode async --balance"
 
 
@@ -52,12 +54,13 @@ def assert_complete(trial):
 
 
 @pytest.mark.parametrize("source", [SCRIPT, DDP], ids=["plain", "ddp"])
-@pytest.mark.parametrize(("processes", "accumulated"), [pytest.param(0, 1, marks=slow), (1, 2)])
+@pytest.mark.parametrize(("processes", "accumulated"), [pytest.param(0, 1, marks=slow), (1, 5)])
 def test_the_fast_worker_takes_more_batches_and_the_schedule_follows_the_epoch(
     workspace, source, processes, accumulated
 ):
     trial = trial_of(workspace, source, processes, accumulated)
-    assert "--balance" not in trial.run(FLAGS).stdout
+    done = trial.run(FLAGS)
+    assert "--balance" not in done.stdout + done.stderr
     assert_complete(trial)
     fast, straggler = (trial.starts(rank)[0] for rank in range(2))
     assert len(fast) > 2 * len(straggler)
@@ -87,6 +90,12 @@ def test_the_summary_names_the_flag_after_a_straggler(workspace, source):
     assert "`--balance` lets fast workers take more" in trial.run("--workers 2 --mode async").stdout
 
 
+@slow
+def test_a_script_that_stops_within_an_epoch_is_warned_about_its_schedule(workspace):
+    trial = trial_of(workspace, SCRIPT.replace(LOOP, f"{LOOP}\n        if batch == 4: break"))
+    assert "[counted-steps]" in trial.run(FLAGS).stderr
+
+
 @pytest.mark.parametrize(
     ("flags", "source", "message"),
     [
@@ -99,9 +108,11 @@ def test_the_summary_names_the_flag_after_a_straggler(workspace, source):
             SCRIPT.replace("scheduler.step()", "optimizer.param_groups[1]['lr'] /= 2"),
             "counting",
         ),
+        ("--mode async", SCRIPT.replace(LOOP, COUNTING_LOOP), "cannot move"),
+        pytest.param("--mode async", DDP.replace(LOOP, COUNTING_LOOP), "cannot move", marks=slow),
         ("--mode async", DDP.replace("scheduler.step()", "torch.distributed.barrier()"), "between its steps"),
     ],
-    ids=["ssp", "partition", "in-flight", "shard", "own-schedule", "collective"],
+    ids=["ssp", "partition", "in-flight", "shard", "own-schedule", "counted", "counted-ddp", "collective"],
 )
 def test_the_flag_is_rejected_where_it_cannot_work(workspace, flags, source, message):
     trial = trial_of(workspace, source)

@@ -185,6 +185,28 @@ def test_a_collective_of_the_script_keeps_its_meaning_in_a_trainer(workspace):
 
 
 @requires("torch")
+@pytest.mark.parametrize("form", ["plain", pytest.param("ddp", marks=slow)])
+def test_rank_0_ends_without_the_rounding_of_a_compressed_pull(workspace, form):
+    train(workspace, "--mode diloco --sync-every 5", TORCH.replace("eye(24)", "randn(24, 24)") + EPOCHS, form)
+    assert workspace.json("seen.json") == workspace.model()["weight"].ravel().tolist()
+
+
+@requires("torch")
+def test_a_mean_after_an_epoch_of_async_has_the_values_of_that_epoch(workspace):
+    mean = "    time.sleep(0.3 * windlass.rank())\n"
+    mean += "    assert windlass.mean(epoch + windlass.rank()) == epoch + 0.5"
+    train(workspace, "--mode async", TORCH + EPOCHS.replace("save(net.weight.detach())", mean))
+
+
+@slow
+@requires("keras", "jax")
+def test_keras_pools_the_validation_of_one_epoch_in_async(workspace):
+    source = KERAS.replace("model.fit(", "history = model.fit(")
+    source = source.replace("epochs=2", "epochs=2, validation_data=(np.eye(24), np.zeros(24))")
+    train(workspace, "--mode async", source + "assert history.history['val_loss'][-1] == -2, history.history")
+
+
+@requires("torch")
 def test_an_elastic_run_does_not_wait_for_a_lost_worker(workspace):
     dies = EPOCHS.replace("step(inputs)", "step(inputs), windlass.rank() and os.kill(os.getpid(), 9)")
     train(workspace, "--mode async --membership elastic --restarts 0", "import os" + TORCH + dies)

@@ -56,6 +56,12 @@ class LastStep:
         return self._was_found
 
 
+def counts_batches() -> bool:
+    """Whether the script asks for a batch in a loop over a range, rather than over its loader."""
+    loops = (loop for loop, frame in _running_loops() if not frame.f_code.co_flags & inspect.CO_GENERATOR)
+    return _bounds_of(next(loops, None)) is not None
+
+
 def loops_around(frame: FrameType) -> list[Loop]:
     """Returns the function's loops whose body it is running, from the innermost."""
     found = _repetitions_at(frame.f_code, frame.f_lineno)

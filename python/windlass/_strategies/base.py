@@ -54,6 +54,8 @@ class Strategy(abc.ABC):
         self.momenta: dict[int, float | None] = {}
         # This worker's batches, under `--balance`.
         self.claims: Claims | None = None
+        # Called when the script has ended such a training by itself.
+        self.check_schedules: Callable[[], None] = lambda: None
         self.is_finished = False
         # Whether the script may hold gradients for its next step. No checkpoint or snapshot has those.
         self.is_in_step = False
@@ -293,6 +295,8 @@ class Strategy(abc.ABC):
         if not self.is_finished:
             self.prepare()
             self.progress.reach_finish()
+            if not self.is_over:
+                self.check_schedules()
             if self._stopped_at is not None and not self.has_loaded_weights:
                 self._stopped_at.restore()
             if not self.launcher.is_private:

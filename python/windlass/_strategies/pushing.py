@@ -21,6 +21,7 @@ from .._state._replica import Loss, Replica
 from .background import BackgroundPush
 from .claims import Claims
 from .finishing import Finishing
+from .store import CoordinatorStore
 
 _WEIGHT_MAX, _EXAMPLES_PER_PUSH_MAX = 1 << 24, (1 << 32) - 1
 
@@ -36,7 +37,11 @@ class Pushing(Finishing):
         self._pushed_work: int | None = None
         self._background_push: BackgroundPush | None = None
         # The last epoch at whose end this worker has waited, and its steps then.
-        self._awaited_epoch = self._awaited_steps = 0
+        self._awaited_epoch = self._awaited_steps = self._steps_at_batches = 0
+        # In async and ssp, the steps at the latest such wait, and whether no worker was missing.
+        self._steps_at_wait: int | None = None
+        self.have_all_ended = False
+        self._epoch_store = CoordinatorStore(connection, waits=True)
         self._last_step = LastStep()
         self._stepping_thread = threading.get_ident()
         if self.launcher.syncs_in_background:
@@ -133,8 +138,12 @@ class Pushing(Finishing):
 
     def after_batches(self) -> None:
         """Like `await_epoch`, while the script's loops can tell whether this epoch is its last."""
-        if self.progress.steps != self._awaited_steps:
-            self.await_epoch(self.launcher.takes_local_steps and self._last_step.ends_batches())
+        # A loop that has not trained, such as a validation, says nothing about the end of the training.
+        has_trained, self._steps_at_batches = (
+            self.progress.steps != self._steps_at_batches,
+            self.progress.steps,
+        )
+        self.await_epoch(has_trained and self._has_own_model and self._last_step.ends_batches())
 
     @property
     def _has_own_model(self) -> bool:
@@ -146,21 +155,43 @@ class Pushing(Finishing):
         link, progress = self.launcher, self.progress
         if not self._has_own_model or link.takes_local_steps and not is_last:
             return
-        if progress.steps == self._awaited_steps or progress.target is not None or self.is_over:
+        if not progress.steps or progress.target is not None or self.is_over:
             return
-        self._awaited_epoch = max(self._awaited_epoch + 1, progress.trained_epochs)
-        self._awaited_steps = progress.steps
-        self._push_epoch()
-        # In sync and fedavg, the push has waited for the other workers.
-        if link.mode not in ("async", "ssp") or self.is_over or self._has_no_more_steps:
-            return
+        if progress.steps != self._awaited_steps:
+            self._awaited_epoch = max(self._awaited_epoch + 1, progress.trained_epochs)
+            self._awaited_steps = progress.steps
+            self._push_epoch()
+            # In sync and fedavg, the push has waited for the other workers.
+            if link.mode in ("async", "ssp") and not (self.is_over or self._has_no_more_steps):
+                self._wait_for_epoch()
+        if (
+            is_last
+            and link.is_compressed
+            and link.rank == 0
+            and not (self.has_loaded_weights or self.is_over)
+        ):
+            self._undo_rounding()
+
+    @property
+    def is_at_epoch_end(self) -> bool:
+        """Whether this worker has waited for the others since its last step."""
+        return self._steps_at_wait == self.progress.steps and not self.is_finished
+
+    def _wait_for_epoch(self) -> None:
+        link, epoch, key = self.launcher, self._awaited_epoch, f"epochs of training {self.progress.training}"
+        self.client.post(key, b"%d" % epoch)
         began = time.monotonic()
-        self.client.await_epoch(self._awaited_epoch)
-        waited = time.monotonic() - began
+        self.client.await_epoch(epoch)
+        waited, self._steps_at_wait = time.monotonic() - began, self.progress.steps
         if not self.has_loaded_weights:
             self._pull_again()
             may_balance = link.mode == "async" and not (link.balances or link.syncs_in_background)
-            self.client.report_wait(waited, may_balance and progress.has_shared_epoch)
+            self.client.report_wait(waited, may_balance and self.progress.has_shared_epoch)
+        ended = self.client.post(key, b"%d" % epoch)
+        self.have_all_ended = all(int(other or 0) >= epoch for other in ended if other is not None)
+
+    def _undo_rounding(self) -> None:
+        """Replaces the parameters of a compressed pull with the exact ones, which a script may save."""
 
     def _push_epoch(self) -> None:
         """Completes the pushes of all steps so far, so that training can continue from the reply."""
@@ -254,6 +285,9 @@ class Pushing(Finishing):
     def mean(self, value: NDArray[np.float64], weight: float, key: str) -> NDArray[np.float64]:
         if self.connection.is_skipping or self.connection.has_left:
             return value
+        if self.is_at_epoch_end:
+            now = self.progress.training, self._awaited_epoch
+            return self._epoch_store.mean(value, weight, f"epoch: {key}", now, self.have_all_ended)
         # After the training, all workers are at the same point.
         return self._store.mean(
             value, weight, key, (self.progress.training, (1 << 62) if self.is_finished else self.step)

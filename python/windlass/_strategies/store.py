@@ -21,14 +21,16 @@ _WAIT_SECONDS = 30
 class CoordinatorStore:
     """The coordinator's key-value store, which holds each worker's latest value for a key."""
 
-    def __init__(self, connection: Connection, may_wait: bool = True) -> None:
-        self._client, self._waits = connection.client, may_wait and connection.launcher.is_lockstep
+    def __init__(self, connection: Connection, waits: bool | None = None) -> None:
+        """`waits` is whether a mean waits for all workers. By default, it does if their pushes do."""
+        self._client = connection.client
+        self._waits = connection.launcher.is_lockstep if waits is None else waits
         self._isolates = connection.launcher.has_client_privacy
         self._time = (0, 0)
         self._calls: Counter[str] = Counter()
 
     def mean(
-        self, value: NDArray[np.float64], weight: float, key: str, now: tuple[int, int]
+        self, value: NDArray[np.float64], weight: float, key: str, now: tuple[int, int], may_wait: bool = True
     ) -> NDArray[np.float64]:
         """Returns the weighted mean of the workers' values. `now` is the training and the step."""
         if self._isolates:
@@ -54,7 +56,7 @@ class CoordinatorStore:
                 for found in self._client.post(slot, stamp + weighted(value, weight))
                 if found is not None
             ]
-            if not self._waits or all(found[: _STAMP.size] >= stamp for found in posted):
+            if not (self._waits and may_wait) or all(found[: _STAMP.size] >= stamp for found in posted):
                 return weighted_mean([found[_STAMP.size :] for found in posted if found], value)
             if time.monotonic() > deadline:
                 self._waits = False

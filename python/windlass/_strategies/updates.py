@@ -46,6 +46,8 @@ class Updates(Pushing):
         self._sent = self.base
         # The checksums of the variables that pulls leave alone, or None before the first pull.
         self._protected: dict[str, str] | None = None
+        # Whether `_undo_rounding` has run since the last step.
+        self._is_exact = False
         # In lockstep, the step of this process's first pull.
         self._first_step: int | None = None
         # A plain average of the workers' models takes replaced parameters as they are.
@@ -187,6 +189,7 @@ class Updates(Pushing):
 
     def _after_step(self, examples: int, loss: Loss | None) -> None:
         self._local_steps += 1
+        self._is_exact = False
         self._local_examples += self._counted(examples)
         self._batch_size = self._counted(examples) or self._batch_size
         if loss is not None and self.replica.has_running_loss:
@@ -268,6 +271,12 @@ class Updates(Pushing):
             self._notice_edits()
             local = self._constants.pack(self._constants.spare(self._sent))
             self._merge_background_reply(local, has_stepped=False)
+
+    def _undo_rounding(self) -> None:
+        if not (self._is_exact or self._final_edits()):
+            self._load_result({})
+            self._rebase(self.variables.names)
+            self._is_exact = True
 
     def _pull_again(self) -> None:
         # What the script has changed since its last step, such as by clamping, belongs to its next update.

@@ -14,6 +14,8 @@ from .._strategies.store import CoordinatorStore
 def ends_epochs_together(strategy: Strategy) -> bool:
     """Whether a mean at the end of an epoch has the values of that epoch from all workers."""
     launcher = strategy.launcher
+    if isinstance(strategy, Updates) and strategy.is_at_epoch_end:
+        return strategy.have_all_ended
     return strategy.averages or launcher.is_lockstep and launcher.has_epoch_rounds
 
 
@@ -21,9 +23,11 @@ def mean(strategy: Strategy, value: Any, weight: float, key: str) -> NDArray[np.
     """Like `Strategy.mean`, but waits only if all workers reach the end of an epoch together."""
     array, key = np.asarray(value, np.float64), f"fit {strategy.progress.training}: {key}"
     launcher = strategy.launcher
-    if isinstance(strategy, Updates) and not (launcher.has_epoch_rounds or launcher.is_site):
+    if isinstance(strategy, Updates) and not (
+        launcher.has_epoch_rounds or launcher.is_site or strategy.is_at_epoch_end
+    ):
         # A worker with a longer epoch may be waiting for this one's next push.
-        return CoordinatorStore(strategy.connection, may_wait=False).mean(array, weight, key, (0, 0))
+        return CoordinatorStore(strategy.connection, waits=False).mean(array, weight, key, (0, 0))
     return strategy.mean(array, weight, key)
 
 

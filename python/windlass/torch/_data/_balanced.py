@@ -37,6 +37,7 @@ class BalancedEpoch(Epoch):
         self.progress = EpochProgress(
             self._number, len(self._order), own_length, cursor.is_resumed, progress.follows_empty_epoch
         )
+        self.progress.completed = self.completed
         # The batches that are being loaded.
         self._pending = deque[int]()
         self._data = fetcher.load(self._claim())

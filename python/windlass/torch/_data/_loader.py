@@ -17,6 +17,7 @@ from ..._batches import Epoch, StreamEpoch, deliver
 from ..._errors import if_script_joins, note, refused, warn
 from ..._runtime import _agreement, _island
 from ..._runtime._launcher import rank, report_changed_resume, worker_info, world_size
+from ..._runtime._plain_loops import counts_batches
 from ..._state._progress import Cursor
 from .. import _privacy
 from .._exchange._average import AverageTraining
@@ -66,6 +67,8 @@ class PartitionedLoader:
         self.is_automatic = False
         self._latest: weakref.ref[_Iterator] | None = None
         self._averages = False
+        # The epoch in progress under `--balance`.
+        self.balanced: BalancedEpoch | None = None
         # Maps this worker's number of batches at `join` to that of its steps, which includes fillers.
         self._padded_lengths: dict[int, int] = {}
 
@@ -97,6 +100,8 @@ class PartitionedLoader:
 
     def length_for_script(self, averages: bool) -> int:
         """Returns the number of steps in one epoch of this worker."""
+        if self.balanced is not None and (length := self.balanced.progress.final_length()):
+            return length
         if self._batching is not None:
             self._batching.warn_if_count_varies(self.division)
         length = self.own_length(averages)
@@ -181,7 +186,10 @@ class PartitionedLoader:
             )
         cursor.is_shared = self.division is Division.SHARED and _island.current is None
         if cursor.is_shared and training.schedules is not None:
-            return BalancedEpoch(training.strategy, cursor, self._batching, self._fetcher, training.schedules)
+            self.balanced = BalancedEpoch(
+                training.strategy, cursor, self._batching, self._fetcher, training.schedules
+            )
+            return self.balanced
         dataset = self.original.dataset
         return IndexEpoch(training.strategy, cursor, self._batching, self.division, self._fetcher, dataset)
 
@@ -313,6 +321,9 @@ def _train(loader: PartitionedLoader, training: Training, completed: list[int]) 
                 _, cursor = opened[0]
                 training.on_batch(key, batch)
                 delivered += 1
+                # A prefetcher may load the first batch before the script's loop begins.
+                if delivered == 2 and cursor.is_shared and training.strategy.launcher.mode == "async":
+                    cursor.is_shared = not counts_batches()
                 yield batch.data
                 if cursor.has_trained and not loader.has_trained:
                     loader.on_first_training(training, cursor)
@@ -333,6 +344,7 @@ def _train(loader: PartitionedLoader, training: Training, completed: list[int]) 
     finally:
         training.on_epoch_end(key)
         if opened and isinstance(epoch := opened[0][0], BalancedEpoch):
+            loader.balanced = None
             epoch.close(is_complete)
         if opened and not opened[0][1].has_trained:
             # No step has used these examples.

@@ -52,6 +52,7 @@ class Balancing:
         except StopIteration:
             if yielded:
                 self.schedules.end_epoch(self._passes[iterator].progress, is_complete=True)
+                self._passes.pop(sampler, None)
             raise
         # The script may begin another loop over the same sampler before this one ends.
         current = self._passes[iterator] = self._passes[iterator if yielded else sampler]
@@ -60,9 +61,16 @@ class Balancing:
         self.schedules.on_batch(current.progress)
         return batch
 
+    def length_of(self, sampler: Any) -> int | None:
+        """Returns `EpochProgress.final_length` for the loop over this batch sampler, if there is one."""
+        current = self._passes.get(sampler) if is_movable(sampler, self._link.size) else None
+        return None if current is None or current.claims is None else current.progress.final_length()
+
     def begin_claims(self, sampler: BatchSampler, claims: Claims) -> None:
         """All ranks call this when they first train in a loop."""
-        current = self._passes[sampler]
+        # A script that prefetches may have reached the end of a short loop already.
+        if (current := self._passes.get(sampler)) is None:
+            return
         current.progress.number = next(self._numbers)
         if current.fixed > self._fixed:
             self._fixed = max(map(int, self._link.gather("starting an epoch", b"%d" % current.fixed)))

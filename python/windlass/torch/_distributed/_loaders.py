@@ -11,6 +11,7 @@ from torch.utils.data import DistributedSampler
 
 from ..._runtime import _agreement
 from ..._runtime._fingerprint import Fingerprint
+from ..._runtime._plain_loops import counts_batches
 from ..._state._objects import is_instance
 from .. import _patches
 from .._compat import LoaderIterator, index_source_of, position_of, sampler_of
@@ -29,6 +30,8 @@ class _Epoch:
     def __init__(self, iterator: LoaderIterator, dataset: Any) -> None:
         self._iterator, self.dataset_id = weakref.ref(iterator), id(dataset)
         self.sampler = sampler_of(iterator)
+        # Whether the script takes a number of batches that it has chosen, and how many it has taken.
+        self.is_counted, self.loaded = False, 0
         # A summary of the dataset, if the ranks partition it by position and have yet to compare it.
         self.common_dataset: Fingerprint = []
         self.unloaded = length_of(iterator)
@@ -89,6 +92,8 @@ class Loaders:
         self._steps_per_batch = 1
         # Whether some ranks load batches for others, so that their sizes say nothing about a rank's steps.
         self.are_shared = False
+        # Whether the mode allows `--balance`, and its state if the run uses it.
+        self.may_balance = False
         self.balancing: Balancing | None = None
         _patches.LOADER_NEXT.install(self._next_batch)
         _patches.LOADER_NEXT_INDICES.install(_next_indices)
@@ -114,6 +119,10 @@ class Loaders:
                 self._on_loop_end()
             raise
         epoch.pending.append(size)
+        epoch.loaded += 1
+        # A prefetcher may load the first batch before the script's loop begins.
+        if epoch.loaded == 2 and self.may_balance:
+            epoch.is_counted = counts_batches()
         epoch.unloaded = epoch.unloaded and epoch.unloaded - 1
         return batch
 

@@ -11,6 +11,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed import GradBucket
 from torch.optim import Optimizer
+from torch.utils.data import DataLoader
 
 from ..._errors import note, refused, warn
 from ..._runtime._connection import Connection
@@ -68,6 +69,7 @@ class LocalTrainer(Trainer):
         # The checksums of the weights before the script loaded others. It may load the old ones again.
         self._before_load: dict[str, str] | None = None
         self._alone = _Alone()
+        self.loaders.may_balance = launcher.mode == "async"
         self._balancing = self.loaders.balancing = Balancing(self.link) if launcher.balances else None
         # The epochs of the latest backward pass and of the latest step, and whether the script has made a
         # collective call between two steps of one epoch.
@@ -123,7 +125,10 @@ class LocalTrainer(Trainer):
     def _notice_epoch(self) -> None:
         if self._balancing is not None:
             self._balancing.schedules.on_training()
-        if self._strategy is None or (epoch := self.loaders.current) is None or epoch is self._epoch:
+        if self._strategy is None or (epoch := self.loaders.current) is None:
+            return
+        self._strategy.progress.has_shared_epoch &= not epoch.is_counted
+        if epoch is self._epoch:
             return
         self._epoch = epoch
         # A trainer stops after its own number of batches.
@@ -153,6 +158,8 @@ class LocalTrainer(Trainer):
         self._strategy = RankUpdates(connection, replica, link.barrier)
         if link.launcher.mode == "fedavg":
             self._strategy.validate = _validation.in_eval_mode(_validation.registered(), replica.modules)
+        if self._balancing is not None:
+            self._strategy.check_schedules = self._balancing.schedules.finish
         self._strategy.start()
         connection.client.report_ready(initial)
         # With a stream, Accelerate has rank 0 load the batches of all ranks.
@@ -174,6 +181,9 @@ class LocalTrainer(Trainer):
         before, self._before_load = self._before_load, None
         if self._strategy is not None and before is not None and before == self._checksums():
             self._strategy.has_loaded_weights = False
+
+    def partitioned_length(self, loader: DataLoader[Any]) -> int | None:
+        return None if self._balancing is None else self._balancing.length_of(loader.batch_sampler)
 
     def _check(self, optimizer: Optimizer) -> None:
         if any(map(is_sharded, _registry.parameters_of(optimizer))):
@@ -250,8 +260,8 @@ class LocalTrainer(Trainer):
         strategy.client.report_finished(strategy.progress.steps, self._coupled_steps, strategy.has_overlapped)
         if calls := self.link.calls - self._calls_before:
             note(
-                f"besides its {strategy.progress.steps:,} local steps, the script made {calls:,} collective "
-                "calls, in each of which the workers waited for each other"
+                f"the script and its libraries made {calls:,} collective calls, for which the workers waited "
+                f"for each other before {self._coupled_steps:,} of {strategy.progress.steps:,} steps"
             )
         if isinstance(strategy.replica, DdpReplica) and not strategy.replica.has_its_parameters():
             warn(

@@ -11,7 +11,7 @@ from typing import Any, cast
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from ..._errors import refused
+from ..._errors import refused, warn
 from .. import _registry
 from .._patches import Function, Patch
 
@@ -32,6 +32,15 @@ class EpochProgress:
     # This worker's batches so far, and those of them that ended with an optimizer step.
     delivered: int = 0
     stepped: int = 0
+    # Its batches before a restart.
+    completed: int = 0
+
+    def final_length(self) -> int | None:
+        """Returns this worker's number of batches, while it has the last batch of the epoch.
+
+        Only that worker can have an incomplete step, which scripts find by comparing with `len(loader)`.
+        """
+        return self.completed + self.delivered if self.batch == self.length - 1 else None
 
 
 class Rhythm:
@@ -41,16 +50,20 @@ class Rhythm:
         self.batches = 1
         self._gaps = Counter[int]()
         self._latest: tuple[EpochProgress, int] | None = None
+        self._was_regular = True
 
     def record(self, epoch: EpochProgress) -> bool:
         """Records a call, and returns whether it is the first for the current batch."""
         latest, self._latest = self._latest, (epoch, epoch.delivered)
+        # A script also steps where it believes that its loader ends.
+        is_regular = epoch.completed + epoch.delivered not in (epoch.own_length, epoch.final_length())
         if latest is None:
             # This is too large if the script reads ahead, so it counts only until there is a real gap.
             self.batches = max(epoch.delivered, 1)
-        elif latest[0] is epoch and (gap := epoch.delivered - latest[1]):
+        elif latest[0] is epoch and is_regular and self._was_regular and (gap := epoch.delivered - latest[1]):
             self._gaps[gap] += 1
             self.batches = self._gaps.most_common(1)[0][0]
+        self._was_regular = is_regular
         return latest != self._latest
 
 
@@ -67,7 +80,7 @@ class Schedules:
         self._followed = weakref.WeakKeyDictionary[LRScheduler, Rhythm]()
         # The learning rates at each optimizer's last step, and the steps in a row that have had new ones.
         self._rates: dict[int, tuple[list[float], int]] = {}
-        self._is_stepping = False
+        self._is_stepping = self._is_in_epoch = False
 
     def batches_per_step(self) -> int:
         """Returns how many batches the script accumulates, as far as that is known."""
@@ -81,7 +94,7 @@ class Schedules:
         """Called when the script trains on the latest batch."""
         if (epoch := self._loaded) is None or epoch is self._epoch:
             return
-        self._epoch, self._rates = epoch, {}
+        self._epoch, self._rates, self._is_in_epoch = epoch, {}, True
         for scheduler in (s for optimizer in self._optimizers() for s in _registry.schedulers_of(optimizer)):
             self._starts[scheduler] = scheduler.last_epoch
             _observe(cast(Any, type(scheduler)))
@@ -124,9 +137,19 @@ class Schedules:
         if epoch is self._loaded:
             self._loaded = None
         if epoch is self._epoch:
-            self._epoch = None
+            self._epoch, self._is_in_epoch = None, not is_complete
             for scheduler in list(self._followed) if is_complete else []:
                 self._advance(scheduler, epoch, epoch.length)
+
+    def finish(self) -> None:
+        """Warns if the script seems to end its training by its own count of steps."""
+        if self._is_in_epoch and self._followed:
+            warn(
+                "counted-steps",
+                "the script has stopped within an epoch, but with `--balance` its learning rate schedule "
+                "follows the batches of all workers instead of its own steps",
+                hint="if the script stops after a number of steps, train for whole epochs or remove the flag",
+            )
 
     def _advance(self, scheduler: LRScheduler, epoch: EpochProgress, batches: int) -> None:
         per_epoch = max(epoch.own_length // self._followed[scheduler].batches, 1)

@@ -36,6 +36,8 @@ class Training(TrainingEvents):
         self.privacy: Privacy | None = None
         self.schedules = None if strategy.claims is None else Schedules(replica.state.optimizers)
         replica.state.has_fixed_steps = self.schedules is None
+        if self.schedules is not None:
+            strategy.check_schedules = self.schedules.finish
         # The loaders whose latest batch has no gradient yet, and whether the script has loaded past one.
         self._unused: set[object] = set()
         self._has_read_ahead = False

@@ -20,6 +20,7 @@ def install(package: str) -> None:
     patches: list[tuple[str, str, Function]] = [
         ("loops.training_epoch_loop._TrainingEpochLoop", "on_advance_end", _before_validation),
         ("loops.training_epoch_loop._TrainingEpochLoop", "_broadcast_sigterm_tensor", _share_signal),
+        ("loops.fit_loop._FitLoop", "on_run_end", _after_training),
         (f"{results}._ResultMetric", "update", _log),
         ("callbacks.timer.Timer", "on_train_batch_end", _check_clock),
         ("callbacks.model_checkpoint.ModelCheckpoint", "on_train_batch_end", _check_clock),
@@ -38,6 +39,12 @@ def _before_validation(end_step: Function, loop: Any, *args: Any, **kwargs: Any)
     if is_last or ends_epoch:
         session.driver.await_epoch(is_last)
     return end_step(loop, *args, **kwargs)
+
+
+def _after_training(end: Function, loop: Any) -> None:
+    """A training that has stopped early had no step that was known to be its last."""
+    session.driver.await_epoch(is_last=True)
+    end(loop)
 
 
 def _share_signal(broadcast: Function, loop: Any) -> None:

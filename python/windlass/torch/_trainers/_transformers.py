@@ -130,6 +130,8 @@ class _Evaluations:
         if event in ("on_train_begin", "on_train_end", "on_evaluate"):
             with diagnostic():
                 self._observe(handler, event, _results(kwargs.get("metrics") or {}))
+        if event == "on_train_end":
+            session.driver.await_epoch(is_last=True)
         control = call(handler, event, *args, **kwargs)
         if event == "on_step_end" and control.should_training_stop:
             session.driver.await_epoch(is_last=True)
