@@ -21,6 +21,7 @@ from machines import HAS_TOOLS, Network  # noqa: E402
 from workspace import Workspace  # noqa: E402
 
 COMPARE = "compare --modes sync,async,fedavg --metric loss --metric-pattern 'val loss (\\S+)' --out report"
+COMPARE += " --set async:staleness-scaling=none"
 SCRIPT = "python -m windlass train.py --lr {lr} --seed {seed}"
 
 
