@@ -486,7 +486,7 @@ fn every_fixed_flag_may_be_repeated_but_not_changed() {
     let untested: Vec<_> = fixed.filter(|flag| cases.iter().all(|case| case.1 != *flag)).collect();
     assert_eq!(
         untested,
-        ["sync-every", "variable", "examples", "task", "scale", "categorical", "hash-bits"],
+        ["sync-every", "balance", "variable", "examples", "task", "scale", "categorical", "hash-bits"],
         "these need a script or data"
     );
 }

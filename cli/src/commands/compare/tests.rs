@@ -222,7 +222,8 @@ const COMPARISON_FLAGS: [(&str, &str, &str); 14] = [
     ("sync-every", "5", "--modes diloco -- script"),
 ];
 /// The flags that `compare` never takes for a dense model, with a part of the error.
-const REJECTED_FLAGS: [(&str, &str, &str); 17] = [
+const REJECTED_FLAGS: [(&str, &str, &str); 18] = [
+    ("balance", "", "requires a script"),
     ("overlap", "", "requires a script"),
     ("metric-pattern", "(1)", "requires a script"),
     ("collect", "file", "requires a script"),
