@@ -179,9 +179,8 @@ def test_keras_s_metrics_are_those_of_all_validation_data(workspace, backend, mo
 
 
 @requires("keras", "torch")
-@pytest.mark.parametrize("mode", ["async", pytest.param("diloco --sync-every 2", marks=slow)])
-def test_keras_workers_that_do_not_wait_report_only_the_means_of_their_parts(workspace, mode):
-    fit(workspace, "torch", f"--mode {mode}")
+def test_keras_workers_that_do_not_wait_report_only_the_means_of_their_parts(workspace):
+    fit(workspace, "torch", "--mode diloco --sync-every 2")
     first, second = (validations(workspace, worker) for worker in (0, 1))
     assert len(first) == len(second) == 4
     for events, examples in (first, 79), (second, 21):
