@@ -54,7 +54,7 @@ class Strategy(abc.ABC):
         self.momenta: dict[int, float | None] = {}
         # This worker's batches, under `--balance`.
         self.claims: Claims | None = None
-        # Called when the script has ended such a training by itself.
+        # Called when training ends under `--balance`, unless the run has reached its target.
         self.check_schedules: Callable[[], None] = lambda: None
         self.is_finished = False
         # Whether the script may hold gradients for its next step. No checkpoint or snapshot has those.
