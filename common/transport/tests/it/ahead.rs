@@ -1,5 +1,5 @@
 //! Tests that a local peer never has more data in flight than the socket buffer holds, whatever size the
-//! kernel granted.
+//! kernel granted. This holds once MTU discovery has ended, about one round trip after the handshake.
 
 use std::thread;
 use std::time::Duration;
@@ -12,6 +12,8 @@ use crate::support::{LONG_TIMEOUT, Run, SERVER, bounded, manually_driven_runtime
 
 /// The size of the test payload.
 const BYTES: usize = 3 << 20;
+/// The size of datagrams until MTU discovery has succeeded.
+const INITIAL_MTU: u16 = 1200;
 
 /// Sends a payload to a receiver that pauses before reading it, and returns the number of lost packets.
 async fn count_lost_packets(socket_buffer: usize) -> u64 {
@@ -39,6 +41,10 @@ async fn count_lost_packets(socket_buffer: usize) -> u64 {
     });
     let client = run.client();
     let connection = client.connect(address_rx.recv().unwrap(), SERVER, LONG_TIMEOUT).await.unwrap();
+    // The kernel charges twice the size of a small datagram, which leaves no room for the large MTU probe.
+    while connection.stats().mtu == INITIAL_MTU {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
     let (mut sender, _receiver) = connection.open_stream(Priority::Normal).await.unwrap();
     sender.send(b"head", [Bytes::from(vec![7; BYTES])]).await.unwrap();
     while !reader.is_finished() {
