@@ -9,14 +9,14 @@ slow = pytest.mark.slow
 
 # Each example has its own weight, which counts how often it was trained on. A second group has the schedule.
 SCRIPT = """
-import sys, time, faults, torch, windlass
+import math, sys, time, faults, torch, windlass
 from torch.utils.data import DataLoader
 processes, accumulated = map(int, sys.argv[1:])
 model = torch.nn.Linear(72, 1)
 torch.nn.init.zeros_(model.weight)
 optimizer = torch.optim.SGD([{"params": model.weight}, {"params": model.bias}], lr=1)
 loader = DataLoader(torch.eye(72), batch_size=2, shuffle=True, num_workers=processes)
-total = 3 * (len(loader) // accumulated)
+total = 3 * math.ceil(len(loader) / accumulated)
 scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, [lambda _: 1, lambda step: 1 - step / total])
 for epoch in windlass.epochs(3):
     for batch, inputs in enumerate(loader):
@@ -38,12 +38,31 @@ DDP = (
 )
 LOOP = "for batch, inputs in enumerate(loader):"
 COUNTING_LOOP = "batches = iter(loader)\n    for batch in range(9):\n        inputs = next(batches)"
+PREFETCHER = """
+class Prefetcher:
+    def __init__(self, loader):
+        self.batches = iter(loader)
+        self.ahead = [next(self.batches), next(self.batches)]
+    def __iter__(self):
+        for batch in self.batches:
+            self.ahead.append(batch)
+            yield self.ahead.pop(0)
+        yield from self.ahead
+"""
 FLAGS = "--workers 2 --mode async --balance"
 
 
 def trial_of(workspace, source=SCRIPT, processes=0, accumulated=1):
     python, script = workspace.write(source)
     return Trial(workspace, [python, "-m", "windlass", script, str(processes), str(accumulated)])
+
+
+def failure_of(workspace, flags, source, accumulated=1):
+    trial = trial_of(workspace, source, accumulated=accumulated)
+    command = f"windlass train --workers 2 --balance {flags} --".split()
+    result = workspace.run(*command, *trial.command, env=trial.env, code=None)
+    assert result.returncode
+    return " ".join(result.stderr.split())
 
 
 def assert_complete(trial):
@@ -55,7 +74,7 @@ def assert_complete(trial):
 
 @pytest.mark.parametrize(
     ("source", "processes", "accumulated"),
-    [(SCRIPT, 0, 1), (DDP, 1, 1), (SCRIPT, 1, 5), pytest.param(DDP, 0, 5, marks=slow)],
+    [(SCRIPT, 0, 1), (DDP, 1, 1), (SCRIPT, 0, 5), pytest.param(DDP, 0, 5, marks=slow)],
     ids=["plain", "ddp", "accumulated", "accumulated-ddp"],
 )
 def test_the_fast_worker_takes_more_batches_and_the_schedule_follows_the_epoch(
@@ -66,8 +85,7 @@ def test_the_fast_worker_takes_more_batches_and_the_schedule_follows_the_epoch(
     assert "--balance" not in done.stdout + done.stderr
     assert_complete(trial)
     fast, straggler = (trial.starts(rank)[0] for rank in range(2))
-    # An epoch has too few accumulated steps to show the difference.
-    assert len(fast) > 2 * len(straggler) or accumulated > 1
+    assert len(fast) > 2 * len(straggler)
     for step in fast + straggler:
         assert 0 <= 3 * (1 - step["lr"]) - step["step"] // 100 + 1e-9 <= 1 + 2e-9
 
@@ -95,9 +113,17 @@ def test_the_summary_names_the_flag_after_a_straggler(workspace, source):
 
 
 @slow
-def test_a_script_that_stops_within_an_epoch_is_warned_about_its_schedule(workspace):
-    trial = trial_of(workspace, SCRIPT.replace(LOOP, f"{LOOP}\n        if batch == 4: break"))
-    assert "[counted-steps]" in trial.run(FLAGS).stderr
+def test_a_prefetcher_may_load_batches_before_the_loop(workspace):
+    trial = trial_of(
+        workspace, PREFETCHER + DDP.replace("enumerate(loader)", "enumerate(Prefetcher(loader))")
+    )
+    trial.run(FLAGS)
+    assert_complete(trial)
+
+
+def test_a_stored_length_is_rejected_if_it_would_lose_a_step(workspace):
+    source = SCRIPT.replace("== len(loader)", "== length").replace("total =", "length = len(loader)\ntotal =")
+    assert "a length that it has stored" in failure_of(workspace, "--mode async", source, accumulated=5)
 
 
 @pytest.mark.parametrize(
@@ -114,12 +140,20 @@ def test_a_script_that_stops_within_an_epoch_is_warned_about_its_schedule(worksp
         ),
         ("--mode async", SCRIPT.replace(LOOP, COUNTING_LOOP), "cannot move"),
         pytest.param("--mode async", DDP.replace(LOOP, COUNTING_LOOP), "cannot move", marks=slow),
+        ("--mode async", SCRIPT.replace(LOOP, f"{LOOP}\n        if batch == 8: break"), "within an epoch"),
         ("--mode async", DDP.replace("scheduler.step()", "torch.distributed.barrier()"), "between its steps"),
     ],
-    ids=["ssp", "partition", "in-flight", "shard", "own-schedule", "counted", "counted-ddp", "collective"],
+    ids=[
+        "ssp",
+        "partition",
+        "in-flight",
+        "shard",
+        "own-schedule",
+        "counted",
+        "counted-ddp",
+        "break",
+        "collective",
+    ],
 )
 def test_the_flag_is_rejected_where_it_cannot_work(workspace, flags, source, message):
-    trial = trial_of(workspace, source)
-    command = f"windlass train --workers 2 --balance {flags} --".split()
-    result = workspace.run(*command, *trial.command, env=trial.env, code=None)
-    assert result.returncode and message in " ".join(result.stderr.split())
+    assert message in failure_of(workspace, flags, source)

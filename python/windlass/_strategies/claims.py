@@ -19,6 +19,8 @@ _COUNT = struct.Struct("<2q")
 _POSTED_EPOCHS = 4
 # A recovery loses what the workers have posted, so the wait for their first posts must end.
 _START_SECONDS = 120
+# A claim in this epoch records that the script takes incomplete steps.
+_MARK_EPOCH = -_POSTED_EPOCHS
 
 
 class Claims:
@@ -71,14 +73,26 @@ class Claims:
         if any(min(counts) > epoch for counts in self._posts.values()):
             return False
         end = sum(counts.get(epoch, 0) for counts in self._posts.values())
-        numbers = range(end - count, end)
+        self._keep(epoch, range(end - count, end))
+        return True
+
+    def largest(self, name: str, own: int) -> int:
+        """Posts a number, and returns the largest that any worker has posted, without waiting for them."""
+        return max(int(post or 0) for post in self._client.post(f"{self._key}: {name}", b"%d" % own))
+
+    def has_incomplete_steps(self, is_seen: bool = False) -> bool:
+        """Whether any worker has seen the script step at the end of its loader after too few batches."""
+        if not self._own[_MARK_EPOCH] and self.largest("incomplete steps", is_seen):
+            self._keep(_MARK_EPOCH, range(1))
+        return bool(self._own[_MARK_EPOCH])
+
+    def _keep(self, epoch: int, numbers: range) -> None:
         self._own[epoch] += numbers
         # A full disk does not stop training.
         with contextlib.suppress(OSError):
             if self._file is None:
                 self._file = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
             os.write(self._file, b"".join(_CLAIM.pack(self._training, epoch, number) for number in numbers))
-        return True
 
     def _post(self, epoch: int = 0, added: int = 0) -> bytes:
         last = max([epoch, *self._own])

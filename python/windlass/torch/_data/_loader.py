@@ -100,7 +100,7 @@ class PartitionedLoader:
 
     def length_for_script(self, averages: bool) -> int:
         """Returns the number of steps in one epoch of this worker."""
-        if self.balanced is not None and (length := self.balanced.progress.final_length()):
+        if self.balanced is not None and (length := self.balanced.progress.length_for_script()):
             return length
         if self._batching is not None:
             self._batching.warn_if_count_varies(self.division)
@@ -314,16 +314,16 @@ def _train(loader: PartitionedLoader, training: Training, completed: list[int]) 
         return opened[0][0]
 
     key, delivered, steps_before = object(), 0, training.strategy.progress.steps
-    is_complete = False
+    is_complete, may_balance = False, training.strategy.launcher.mode == "async"
     try:
         with contextlib.closing(deliver(training.strategy, open_epoch)) as batches:
             for batch in batches:
                 _, cursor = opened[0]
                 training.on_batch(key, batch)
                 delivered += 1
-                # A prefetcher may load the first batch before the script's loop begins.
-                if delivered == 2 and cursor.is_shared and training.strategy.launcher.mode == "async":
-                    cursor.is_shared = not counts_batches()
+                # A prefetcher may load the first batches before the script's loop begins.
+                if cursor.has_trained and may_balance:
+                    cursor.is_shared, may_balance = cursor.is_shared and not counts_batches(), False
                 yield batch.data
                 if cursor.has_trained and not loader.has_trained:
                     loader.on_first_training(training, cursor)

@@ -64,7 +64,7 @@ class Balancing:
     def length_of(self, sampler: Any) -> int | None:
         """Returns `EpochProgress.final_length` for the loop over this batch sampler, if there is one."""
         current = self._passes.get(sampler) if is_movable(sampler, self._link.size) else None
-        return None if current is None or current.claims is None else current.progress.final_length()
+        return None if current is None or current.claims is None else current.progress.length_for_script()
 
     def begin_claims(self, sampler: BatchSampler, claims: Claims) -> None:
         """All ranks call this when they first train in a loop."""
@@ -74,7 +74,7 @@ class Balancing:
         current.progress.number = next(self._numbers)
         if current.fixed > self._fixed:
             self._fixed = max(map(int, self._link.gather("starting an epoch", b"%d" % current.fixed)))
-        current.claims = claims
+        current.claims = self.schedules.claims = claims
 
     def _iterate(self, iterate: Function, sampler: BatchSampler) -> Iterator[list[int]]:
         rank, size = self._link.rank, self._link.size

@@ -30,8 +30,8 @@ class _Epoch:
     def __init__(self, iterator: LoaderIterator, dataset: Any) -> None:
         self._iterator, self.dataset_id = weakref.ref(iterator), id(dataset)
         self.sampler = sampler_of(iterator)
-        # Whether the script takes a number of batches that it has chosen, and how many it has taken.
-        self.is_counted, self.loaded = False, 0
+        # Whether the script takes a number of batches that it has chosen, or None if that is unknown.
+        self.is_counted: bool | None = None
         # A summary of the dataset, if the ranks partition it by position and have yet to compare it.
         self.common_dataset: Fingerprint = []
         self.unloaded = length_of(iterator)
@@ -119,9 +119,8 @@ class Loaders:
                 self._on_loop_end()
             raise
         epoch.pending.append(size)
-        epoch.loaded += 1
-        # A prefetcher may load the first batch before the script's loop begins.
-        if epoch.loaded == 2 and self.may_balance:
+        # A prefetcher may load the first batches before the script's loop begins.
+        if self.may_balance and epoch.is_counted is None and epoch is self.current:
             epoch.is_counted = counts_batches()
         epoch.unloaded = epoch.unloaded and epoch.unloaded - 1
         return batch

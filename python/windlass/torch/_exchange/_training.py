@@ -34,7 +34,9 @@ class Training(TrainingEvents):
         self.manual_update_check = ManualUpdateCheck(replica, strategy.averages)
         self.steps = StepTracker(counts_each_optimizer=True)
         self.privacy: Privacy | None = None
-        self.schedules = None if strategy.claims is None else Schedules(replica.state.optimizers)
+        self.schedules = (
+            None if strategy.claims is None else Schedules(replica.state.optimizers, strategy.claims)
+        )
         replica.state.has_fixed_steps = self.schedules is None
         if self.schedules is not None:
             strategy.check_schedules = self.schedules.finish
