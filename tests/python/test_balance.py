@@ -1,5 +1,7 @@
 """With `--balance`, fast workers take more of each epoch."""
 
+import math
+
 import pytest
 from faults import Trial
 from workspace import requires
@@ -86,6 +88,7 @@ def test_the_fast_worker_takes_more_batches_and_the_schedule_follows_the_epoch(
     assert_complete(trial)
     fast, straggler = (trial.starts(rank)[0] for rank in range(2))
     assert len(fast) > 2 * len(straggler)
+    assert workspace.summary()["pushes"] == 3 * math.ceil(36 / accumulated)
     for step in fast + straggler:
         assert 0 <= 3 * (1 - step["lr"]) - step["step"] // 100 + 1e-9 <= 1 + 2e-9
 

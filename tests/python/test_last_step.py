@@ -198,12 +198,15 @@ def test_a_mean_after_an_epoch_of_async_has_the_values_of_that_epoch(workspace):
     train(workspace, "--mode async", TORCH + EPOCHS.replace("save(net.weight.detach())", mean))
 
 
-@slow
 @requires("keras", "jax")
-def test_keras_pools_the_validation_of_one_epoch_in_async(workspace):
+@pytest.mark.parametrize("flags", [f"{DILOCO} --sync-every 5", pytest.param("--mode async", marks=slow)])
+def test_keras_pools_the_last_validation_of_all_workers(workspace, flags):
     source = KERAS.replace("model.fit(", "history = model.fit(")
     source = source.replace("epochs=2", "epochs=2, validation_data=(np.eye(24), np.zeros(24))")
-    train(workspace, "--mode async", source + "assert history.history['val_loss'][-1] == -2, history.history")
+    # One worker is late for its validation, so the other could only find its result of the first epoch.
+    late = "keras.callbacks.LambdaCallback(on_test_begin=lambda _: time.sleep(0.5 * windlass.rank())), "
+    source = source.replace("callbacks=[", f"callbacks=[{late}")
+    train(workspace, flags, source + "assert history.history['val_loss'][-1] == -2, history.history")
 
 
 @requires("torch")

@@ -38,7 +38,7 @@ class Pushing(Finishing):
         self._background_push: BackgroundPush | None = None
         # The last epoch at whose end this worker has waited, and its steps then.
         self._awaited_epoch = self._awaited_steps = self._steps_at_batches = 0
-        # In async and ssp, the steps at the latest such wait, and whether no worker was missing.
+        # The steps at the latest such wait, and whether no worker was missing.
         self._steps_at_wait: int | None = None
         self.have_all_ended = False
         self._epoch_store = CoordinatorStore(connection, waits=True)
@@ -161,8 +161,7 @@ class Pushing(Finishing):
             self._awaited_epoch = max(self._awaited_epoch + 1, progress.trained_epochs)
             self._awaited_steps = progress.steps
             self._push_epoch()
-            # In sync and fedavg, the push has waited for the other workers.
-            if link.mode in ("async", "ssp") and not (self.is_over or self._has_no_more_steps):
+            if not (link.is_site or self.is_over or self._has_no_more_steps):
                 self._wait_for_epoch()
         if (
             is_last
@@ -183,7 +182,8 @@ class Pushing(Finishing):
         began = time.monotonic()
         self.client.await_epoch(epoch)
         waited, self._steps_at_wait = time.monotonic() - began, self.progress.steps
-        if not self.has_loaded_weights:
+        # In the other modes, the push has returned the run's model, and the wait serves the means that follow.
+        if link.mode in ("async", "ssp") and not self.has_loaded_weights:
             self._pull_again()
             may_balance = link.mode == "async" and not (link.balances or link.syncs_in_background)
             self.client.report_wait(waited, may_balance and self.progress.has_shared_epoch)

@@ -1,4 +1,4 @@
-//! Decides how long a script's worker waits for the others at the end of an epoch, in async and ssp.
+//! Decides how long a script's worker waits for the others at the end of an epoch.
 
 use windlass_common::ids::{Stage, WorkerId};
 use windlass_common::wire::WorkerState;

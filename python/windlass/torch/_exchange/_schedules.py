@@ -37,11 +37,14 @@ class EpochProgress:
     completed: int = 0
     # The value of `delivered` when the script last called `len(loader)`.
     length_read_at: int = 0
+    has_ended: bool = False
 
     def length_for_script(self) -> int | None:
-        """Like `final_length`, for a call of `len(loader)`."""
+        """Returns the result of `len(loader)`, if that is not `own_length`."""
         self.length_read_at = self.delivered
-        return self.final_length()
+        # A fast worker passes its equal part in the middle of the epoch, which must not look like the end.
+        is_passing = not self.has_ended and self.completed + self.delivered == self.own_length
+        return self.final_length() or (self.own_length + 1 if is_passing else None)
 
     def final_length(self) -> int | None:
         """Returns this worker's number of batches, while it has the last batch of the epoch.
@@ -173,6 +176,7 @@ class Schedules:
 
     def end_epoch(self, epoch: EpochProgress, is_complete: bool) -> None:
         """Takes the schedulers to the end of the epoch, unless the script has left it early."""
+        epoch.has_ended = True
         if epoch is self._loaded:
             self._loaded = None
         if epoch is self._epoch:
