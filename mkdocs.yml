@@ -31,6 +31,7 @@ nav:
       - Examples: repository/examples/README.md
   - Comparing:
       - guides/comparing-modes.md
+      - guides/simulation.md
       - guides/sync-async-or-fedavg.md
       - benchmarks.md
   - Training:

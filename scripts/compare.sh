@@ -4,7 +4,7 @@
 # Usage: scripts/compare.sh [--long] [flags of `windlass compare`]
 #
 # By default it compares five modes on IID and on non-IID data, which takes about three minutes on two cores.
-# With --long it runs the four experiments of docs/guides/sync-async-or-fedavg.md, which takes about 35 minutes.
+# With --long it runs the four experiments of docs/guides/sync-async-or-fedavg.md, on a simulated cluster.
 # Your flags replace those below. The reports go to runs/compare-*, and an interrupted comparison resumes.
 set -euo pipefail
 
@@ -19,8 +19,9 @@ source "$(dirname "${BASH_SOURCE[0]}")/build.sh"
 # compare NAME [FLAG VALUE]...
 compare() {
     local flags=()
+    if "$long"; then flags=(--simulate); fi
     echo "== $1" >&2
-    set -- --out "runs/compare-$1" "${@:2}" --servers 1 --lr auto
+    set -- --out "runs/compare-$1" "${@:2}" --lr auto
     while (($#)); do
         [[ " ${given[*]:-} " == *" $1"[\ =]* ]] || flags+=("$1" "$2")
         shift 2
@@ -29,14 +30,13 @@ compare() {
 }
 
 if ! "$long"; then
-    short=(--modes "sync,async,ssp:4,fedavg,fedbuff:2" --model 2nn --workers 2 --clients 100 --epochs 4)
+    short=(--modes "sync,async,ssp:4,fedavg,fedbuff:2" --model 2nn --servers 1 --workers 2 --clients 100 --epochs 4)
     compare 2nn-iid "${short[@]}" --partition iid --target 0.95
     compare 2nn-shards-2 "${short[@]}" --partition shards:2 --target 0.85
     exit
 fi
 
-# The model is small, so that two cores can serve eight workers within the emulated step time. With eight workers, each
-# has the data of one client, so every mode sees the same skew.
+# With eight workers, each has the data of one client, so every mode sees the same skew.
 common=(--model mlp:784-64-10 --clients 8 --fraction 1 --local-steps 10 --epochs 3 --seeds 3)
 modes="sync,async,fedavg"
 compare workers "${common[@]}" --modes "$modes" --step-time exp:10ms --target 0.93 --vary workers=1,2,4,8

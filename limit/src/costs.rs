@@ -22,7 +22,7 @@ use crate::wire::{EchoServer, PayloadSizes};
 /// Returns the pushes per second that the plan's emulated links allow, if it has any. Each push sends `up`
 /// bytes and pulls `down` bytes, and the links are full duplex.
 pub fn links_pushes_per_s(plan: &Plan, up: f64, down: f64) -> Option<f64> {
-    let (links, cluster) = (&plan.heterogeneity, &plan.cluster);
+    let (links, cluster) = (plan.links(), &plan.cluster);
     let ends = [(links.link_rate, cluster.workers), (links.server_link_rate, cluster.shard_servers())];
     let bits_per_s = ends.into_iter().filter_map(|(rate, count)| Some(rate?.0 * u64::from(count))).min()?;
     let bytes_max = up.max(down);

@@ -71,7 +71,11 @@ impl Client {
     ) -> PyResult<()> {
         let gradient = Bytes::from_owner(LentBytes::new(&gradient)?);
         self.call(py, |joined| {
-            if joined.overlapped.is_none() && joined.client.plan().training.overlap {
+            if self.plan.is_simulated() {
+                if self.plan.training.overlap && self.plan.codecs.push.is_elementwise() {
+                    self.timeline.stamps().mark_streamed();
+                }
+            } else if joined.overlapped.is_none() && self.plan.training.overlap {
                 let work = joined.batch(examples, loss);
                 joined.overlapped = Some(OverlappedPush::begin(&mut joined.client, work, Some(lr))?);
             }

@@ -24,6 +24,36 @@ impl Client {
         py.detach(|| self.pace.lock().set_aside(waited));
     }
 
+    /// Whether the run's clock is computed.
+    fn is_simulated(&self) -> bool {
+        self.plan.is_simulated()
+    }
+
+    /// In a simulated run, the time in its log of this worker's latest milestone. This never waits.
+    fn milestone_us(&self) -> Option<u64> {
+        self.timeline.stamps().milestone_us()
+    }
+
+    /// Records that a backward pass begins or ends. The calls of process groups in between overlap with it.
+    fn set_in_backward(&self, is_in_backward: bool) {
+        self.timeline.stamps().set_in_backward(is_in_backward);
+    }
+
+    /// Records that another thread is about to push, while this one takes its next steps.
+    fn begin_background_push(&self) {
+        self.timeline.stamps().begin_background_push();
+    }
+
+    /// In a simulated run, whether the reply to that push has arrived by the end of the last step.
+    fn has_reply_arrived(&self, py: Python<'_>) -> PyResult<bool> {
+        self.call(py, |joined| joined.client.has_reply_arrived())
+    }
+
+    /// Waits before a post that repeats the last one.
+    fn pause(&self, py: Python<'_>) -> PyResult<()> {
+        self.wait(py, |client| client.pause())
+    }
+
     /// Records that training starts waiting for a background push.
     fn catch_up(&self) {
         self.timeline.end_overlap(Instant::now());

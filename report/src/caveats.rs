@@ -373,7 +373,7 @@ let remedy = if self.comparison.metric_sources.is_empty() { "lower `--evaluate-e
             .all(|row| !is_oversubscribed(row) || row.mode.setting("step-time").is_some())
         {
             true => "Steps are emulated, but communication still competes for the cores.",
-            false => "Times reflect this contention rather than a cluster; `--step-time` emulates one.",
+            false => "Times reflect this contention rather than a cluster; `--simulate` estimates one.",
         };
         let cores = pluralize(worst.mode.cores?, "core");
         Some(format!(

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 
 use windlass_common::metric::Direction;
 
+use crate::bandwidth::describe_winners;
 use crate::data::{Comparison, Cost, Sweep};
 use crate::format::{Unit, compact_percent, format_mean, format_value, join_list, pluralize, with_commas};
 use crate::metric::{describe_goal, describe_target, metric_label, unit_of};
@@ -65,7 +66,8 @@ pub(crate) fn conclusion(comparison: &Comparison) -> Vec<String> {
     if all.is_empty() {
         return vec!["No modes were run.".to_owned()];
     }
-    let mut sentences: Vec<String> = all.iter().filter_map(describe_missing_result).collect();
+    let mut sentences = Vec::from_iter(comparison.estimate.clone());
+    sentences.extend(all.iter().filter_map(describe_missing_result));
     if comparison.shared_files.is_some() {
         sentences
             .push("There is no winner, because the runs did not start from the same weights.".to_owned());
@@ -135,6 +137,7 @@ fn summarize(comparison: &Comparison, all: &[Series], criteria: &[RankingCriteri
         let goal = describe_goal(&comparison.metric, target, comparison.evaluated_on.label());
         let target = describe_target(&comparison.metric, target);
         sentences.extend(criteria.iter().filter_map(|criterion| describe_cost(all, *criterion, &target)));
+        sentences.extend(describe_winners(all));
         let count =
             |row: &Series| format!("{} ({} of {})", row.label, row.costs_at_target().len(), row.runs().len());
         let others = Vec::from_iter(all.iter().filter(|row| !row.always_reached_target()).map(count));

@@ -76,6 +76,7 @@ pub fn csv(comparison: &Comparison) -> String {
     sheet.add("end_auc", |(_, run)| at_end(run, |cost| cost.value(auc)));
     sheet.add("epsilon", |(_, run)| optional(run.privacy.map(|spent| spent.epsilon)));
     sheet.add("delta", |(_, run)| optional(run.privacy.map(|spent| spent.delta)));
+    sheet.add("simulated", |_| comparison.estimate.is_some());
     sheet.into_text()
 }
 
@@ -97,6 +98,7 @@ pub fn curves_csv(comparison: &Comparison) -> String {
     sheet.add("metric", |_| metric);
     sheet.add("metric_value", |(.., point)| number(point.value(metric)));
     sheet.add("auc", |(.., point)| number(point.value(auc)));
+    sheet.add("simulated", |_| comparison.estimate.is_some());
     sheet.into_text()
 }
 
@@ -143,6 +145,7 @@ pub fn sweep_csv(comparison: &Comparison) -> Option<String> {
     sheet.add("end_auc", |(row, _)| value(row.mean_at_end(|cost| cost.value(auc))));
     sheet.add("epsilon", |(row, _)| optional(privacy::spent(row).map(|spent| spent.epsilon)));
     sheet.add("delta", |(row, _)| optional(privacy::spent(row).map(|spent| spent.delta)));
+    sheet.add("simulated", |_| comparison.estimate.is_some());
     Some(sheet.into_text())
 }
 

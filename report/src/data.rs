@@ -70,6 +70,9 @@ pub struct Comparison {
     pub seeds: Vec<u64>,
     /// A description of how workers or clients differ in speed, or an empty string if they do not.
     pub heterogeneity: String,
+    /// If the runs are simulated, the sentences that label their times as estimates.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub estimate: Option<String>,
     /// A description of the machine.
     pub machine: String,
     /// How the learning rates were chosen.
@@ -276,6 +279,9 @@ pub struct RunResult {
     pub version: Option<String>,
     /// A digest of the weights that a script started from, if it was recorded.
     pub initial_weights: Option<String>,
+    /// For a simulated run, link rates in bits per second, each with the factor by which the run would take longer there.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub time_factors: Vec<(u64, f64)>,
     /// How the run ended.
     pub outcome: Outcome,
     /// The cost of reaching the target, or `None` if there is no target or the run never reached it.

@@ -6,6 +6,7 @@
 //!
 //! This crate performs no I/O: its renderers take data and return strings.
 
+mod bandwidth;
 mod caveats;
 mod conclusion;
 mod csv_export;

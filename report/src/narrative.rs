@@ -55,7 +55,10 @@ pub(crate) fn setup_facts(comparison: &Comparison) -> Vec<(&'static str, String)
         ("Metric", describe_metric_source(comparison)),
         ("Examples", describe_examples(&all)),
         ("Traffic", describe_traffic(&all)),
-        ("Emulated", comparison.heterogeneity.clone()),
+        (
+            if comparison.estimate.is_some() { "Simulated" } else { "Emulated" },
+            comparison.heterogeneity.clone(),
+        ),
         ("Machine", comparison.machine.clone()),
         ("Windlass", describe_versions(comparison)),
         ("In all rows", Vec::from_iter(shared).join("; ")),

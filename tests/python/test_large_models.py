@@ -179,7 +179,7 @@ def test_gpt2_trains_checkpoints_and_resumes_with_default_timeouts(workspace, mo
 @pytest.mark.slow
 def test_a_checkpoint_waits_for_residuals_that_take_over_a_minute_to_arrive(workspace):
     # The residual has 1 MB.
-    flags = "--model mlp:784-320-10 --workers 1 --servers 1 --push-codec sign --pull-codec int8"
+    flags = "--model mlp:784-320-10 --workers 2 --servers 1 --push-codec sign --pull-codec int8"
     flags += " --link-rate 100kbit"
     launcher = workspace.start(
         "windlass", "train", "--run-dir", "run", *flags.split(), "--checkpoint-every", "1steps"

@@ -5,6 +5,8 @@
 //! part that the computation does not use. A `StepTimer` tracks one step, and can exclude time spent waiting
 //! or encoding. A step that computes for longer than both its sampled duration and the mean is counted as an
 //! overrun, and is never an error.
+//!
+//! A simulated run only counts the steps, because its clock draws the same durations.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,6 +16,10 @@ use windlass_common::plan::{Heterogeneity, Plan};
 use windlass_common::records::StepTimeOverruns;
 
 use crate::client::{BlockingClient, Next, Timeline};
+use crate::training::microseconds;
+
+/// A measurement of the step time omits this many steps, in which libraries compile and allocate.
+const WARM_UP_STEPS: u64 = 3;
 
 /// Emulates a worker's speed by padding each step to a sampled duration.
 #[derive(Debug)]
@@ -127,7 +133,7 @@ impl Emulation {
         let (started_at, step, worker, workers) =
             (Instant::now(), Step(self.step), self.worker, self.workers);
         let planned = self.heterogeneity.step_time_us(self.seed, worker, workers, step);
-        let planned = planned.map(|us| {
+        let planned = planned.filter(|_| self.heterogeneity.simulation.is_none()).map(|us| {
             let mean = self.heterogeneity.mean_step_time_us(worker, workers, step).unwrap_or(us);
             (Duration::from_micros(us), Duration::from_micros(mean))
         });
@@ -158,6 +164,13 @@ impl Emulation {
         }
         let computed = timer.compute_time();
         self.computing += computed;
+        if let Some(timeline) = self.timeline.as_ref().filter(|_| self.heterogeneity.simulation.is_some()) {
+            timeline.stamps().count_step();
+            if self.heterogeneity.step_time.is_none() && self.step > WARM_UP_STEPS {
+                let lost_us = microseconds(computed);
+                timeline.add_overruns(StepTimeOverruns { steps: 1, lost_us, ..StepTimeOverruns::default() });
+            }
+        }
         computed
     }
 
@@ -177,12 +190,11 @@ impl Emulation {
         self.time_debt = self.time_debt + deferred - caught_up;
         std::thread::sleep(rest - caught_up);
         let lost = timer.compute_time().saturating_sub(planned + deferred - caught_up);
-        let us = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
         StepTimeOverruns {
             steps: 1,
             overruns: is_overrun.into(),
-            emulated_us: us(planned),
-            lost_us: us(lost),
+            emulated_us: microseconds(planned),
+            lost_us: microseconds(lost),
         }
     }
 

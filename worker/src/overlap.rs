@@ -47,6 +47,12 @@ pub fn should_stream_push(plan: &Plan, compute_time: Duration) -> bool {
     plan_allows_overlap(plan) && benefits_from_streaming(compute_time)
 }
 
+/// Whether a real run with the plan's step time would send parts of each gradient during the backward pass.
+pub(crate) fn would_stream_parts(plan: &Plan) -> bool {
+    let step_time = plan.heterogeneity.step_time.map(|time| Duration::from_micros(time.mean_us()));
+    plan.codecs.push.is_elementwise() && step_time.is_some_and(|time| should_stream_push(plan, time))
+}
+
 fn benefits_from_streaming(compute_time: Duration) -> bool {
     (COMPUTE_TIME_MIN..=COMPUTE_TIME_MAX).contains(&compute_time)
 }
@@ -104,7 +110,7 @@ impl OverlapState {
     pub(crate) fn new(plan: &Plan, values: usize) -> Self {
         let layout = plan.layout().expect("a validated plan has a layout");
         Self {
-            is_allowed: plan_allows_overlap(plan),
+            is_allowed: plan_allows_overlap(plan) && !plan.is_simulated(),
             can_stream_parts: plan.codecs.push.is_elementwise(),
             variable_offsets: layout.ranges().map(|variable| variable.start).collect(),
             pool: Pool::new(POOLED_MODEL_COPIES * 4 * values),

@@ -26,7 +26,7 @@ use crate::data::{self, BatchBuffer, ExampleStream, PartitionedDataset, Preload,
 use crate::emulation::Emulation;
 use crate::federated::{self, DenseClients, LocalTraining, Validator};
 use crate::models::{self, Batch, Model};
-use crate::overlap::{OverlapState, OverlappedStep, StepGradient};
+use crate::overlap::{OverlapState, OverlappedStep, StepGradient, would_stream_parts};
 use crate::own_optimizer::OwnOptimizer;
 use crate::progress::Progress;
 use crate::{hashed, pipelined, recommender};
@@ -251,6 +251,9 @@ fn run_steps(
         check_loss(loss, step)?;
         progress.add(examples.into(), loss);
         let work = client.batch(examples, loss);
+        if would_stream_parts(client.plan()) {
+            client.timeline().stamps().mark_streamed();
+        }
         let pushed = match computed {
             StepGradient::Streaming(pushing, gradient) => {
                 overlap.push(pushing, gradient, client, &mut parameters)

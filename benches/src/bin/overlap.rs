@@ -23,7 +23,7 @@ struct Flags {
     #[arg(long, default_value_t = 1000.0)]
     link_mbit: f64,
     /// Numbers of workers.
-    #[arg(long, value_delimiter = ',', default_value = "1,2")]
+    #[arg(long, value_delimiter = ',', default_value = "2")]
     workers: Vec<u64>,
     /// Steps of each training.
     #[arg(long, default_value_t = 100)]

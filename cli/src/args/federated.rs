@@ -141,6 +141,12 @@ pub(crate) struct FederatedFlags {
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Emulation")]
 pub(crate) struct EmulationFlags {
+    /// Estimate the times on a cluster with one node per worker, instead of measuring them here
+    ///
+    /// The training is real, but the clock and the order of arrival are computed from the flags below, so the
+    /// result does not depend on this machine's load. Without --step-time, a short run on one worker measures it.
+    #[arg(long)]
+    pub(crate) simulate: bool,
     /// Emulated duration of one step: const:20ms, exp:20ms or lognormal:20ms:0.5 [default: none]
     ///
     /// The time is the mean, and 0.5 is the standard deviation of its logarithm. A worker sleeps until the time
@@ -163,6 +169,8 @@ pub(crate) struct EmulationFlags {
     #[arg(long, value_name = "RATE")]
     pub(crate) link_rate: Option<LinkRate>,
     /// Bandwidth of each server's link in each direction, which all workers share [default: unlimited]
+    ///
+    /// With --simulate, this gives the servers nodes of their own.
     #[arg(long, value_name = "RATE")]
     pub(crate) server_link_rate: Option<LinkRate>,
     /// Round-trip time between a worker and the servers, such as 40ms [default: none]

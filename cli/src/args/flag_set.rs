@@ -72,7 +72,7 @@ flags! {
     }
     privacy { DpClip: dp_clip, DpEpsilon: dp_epsilon, DpNoise: dp_noise, DpDelta: dp_delta }
     emulation {
-        StepTime: step_time, SlowWorkers: slow_workers, SlowFactor: slow_factor, SlowPattern: slow_pattern,
+        Simulate: simulate, StepTime: step_time, SlowWorkers: slow_workers, SlowFactor: slow_factor, SlowPattern: slow_pattern,
         ClientDropout: client_dropout, LinkRate: link_rate, ServerLinkRate: server_link_rate, LinkLatency: link_latency
     }
     custom { Variable: variables, Examples: examples }

@@ -8,6 +8,7 @@ use windlass_runs::run_dir::script_result::STATE_DICT_FILE;
 use crate::args::{DescribeFlags, FlagSet, Given};
 use crate::config::{RunConfig, Workload, placeholders};
 use crate::launcher::script::{self, ScriptOptions};
+use crate::launcher::signals::Interrupts;
 use crate::launcher::study::description;
 use crate::ui::format::pluralize;
 
@@ -28,7 +29,9 @@ pub(super) async fn run(mut flags: DescribeFlags) -> Outcome<()> {
     let directory =
         tempfile::tempdir().or_fail(Exit::System, "could not create a directory for the script's files")?;
     let options = ScriptOptions::for_site(0, flags.processes.nproc_per_worker).starting(None);
-    let declared = script::inspect(&flags.command, &draft, directory.path(), options).await?;
+    let declared =
+        script::inspect(&flags.command, &draft, directory.path(), options, &mut Interrupts::listen()?)
+            .await?;
     description::write(&flags.out, &declared, &directory.path().join(STATE_DICT_FILE))?;
     let parameters = pluralize(declared.spec.parameter_count().unwrap_or_default(), "parameter");
     print(&format!("wrote a model of {parameters} to {out}\n"))

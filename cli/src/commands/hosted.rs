@@ -22,6 +22,10 @@ pub(super) async fn run(
     if !flags.are_given() {
         return command(None).await;
     }
+    if given.has("simulate") {
+        return Err(Failure::usage("`--simulate` cannot be used with `--hosts`")
+            .with_hint("a simulated cluster runs on this machine, so remove one of the flags"));
+    }
     if Cluster::is_leader() {
         let cluster = Cluster::connect(arguments(given)).await?;
         return command(Some(Arc::clone(&cluster))).await.map_err(|failure| match failure.exit {

@@ -13,6 +13,7 @@ use windlass_process::{Failure, OrExit, Outcome};
 use crate::args::{Given, PlanFlags};
 use crate::config::{Memory, Planned, RunConfig};
 use crate::launcher::script::{self, ScriptOptions};
+use crate::launcher::signals::Interrupts;
 use crate::ui::format::{pluralize, with_commas};
 
 /// Runs `windlass plan`, which checks the flags as `windlass train` does.
@@ -32,7 +33,8 @@ pub(super) async fn run(flags: &PlanFlags, given: Given) -> Outcome<()> {
             let options = ScriptOptions { nproc_per_worker, ..ScriptOptions::default() };
             let logs = tempfile::tempdir()
                 .or_fail(Exit::System, "could not create a directory for the script's logs")?;
-            Some(script::inspect(command, &config.draft(&name)?, logs.path(), options).await?.spec)
+            let (draft, interrupts) = (config.draft(&name)?, &mut Interrupts::listen()?);
+            Some(script::inspect(command, &draft, logs.path(), options, interrupts).await?.spec)
         }
         None => None,
     };

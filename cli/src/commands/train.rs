@@ -1,6 +1,6 @@
 //! Trains one model in the foreground, and prints the result.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -10,6 +10,7 @@ use windlass_common::records::{COMPLETED, Summary};
 use windlass_hosts::Cluster;
 use windlass_process::warning_names::with_name;
 use windlass_process::{Outcome, print, remark, remark_once, shell};
+use windlass_report::layout::wrap;
 use windlass_report::{format_metric, metric_label};
 use windlass_runs::evaluation::dataset::is_built_in;
 use windlass_runs::evaluation::family::{Family, Labels, RunData};
@@ -17,9 +18,12 @@ use windlass_runs::evaluation::warnings::{
     constant_warning, majority_fraction, majority_warning, unreported_metric,
 };
 use windlass_runs::record::RunRecord;
+use windlass_runs::reporting::describe_estimate;
 use windlass_runs::reporting::overrun_warning;
 use windlass_runs::run_dir::{BEST_FILE, MODEL_FILE, PLAN_FILE, selects_on_test_set};
 
+use super::independence::Independence;
+use super::step_time::Measurement;
 use crate::args::TrainFlags;
 use crate::config::{RunConfig, warn_if_never_evaluated};
 use crate::dashboard;
@@ -47,19 +51,33 @@ pub(super) async fn run(
     };
     config.nodes = cluster.iter().flat_map(|cluster| cluster.nodes()).collect();
     config.init_from.clone_from(&flags.init_from);
-    let config = config.with_random_seed(None);
+    let mut config = config.with_random_seed(None);
     let options = LaunchOptions { cluster, ..LaunchOptions::from_flags(flags, started) };
-    launch(&config, start, options, flags.dashboard, &mut Interrupts::listen()?).await
+    let (interrupts, mut independence) = (&mut Interrupts::listen()?, None);
+    if config.lacks_step_time() && flags.resume.is_none() {
+        let Measurement { step_time, record } = Measurement::take(&config, &options, interrupts).await?;
+        config.set_step_time(step_time);
+        independence = Independence::after_measurement(&config, &record);
+    }
+    let Some(independence) = independence else {
+        return launch(&config, start, options, flags.dashboard, interrupts).await.map(drop);
+    };
+    let mut leftovers = independence.leftovers();
+    let directory = tokio::select! {
+        launched = launch(&config, start, options, flags.dashboard, interrupts) => launched?,
+        never = leftovers.watch() => match never {},
+    };
+    independence.check_single(&RunRecord::read(&directory)?, leftovers, &config)
 }
 
-/// Prepares and executes a run, and prints its summary.
+/// Prepares and executes a run, and prints its summary. Returns its directory.
 pub(super) async fn launch(
     config: &RunConfig,
     start: Start,
     options: LaunchOptions,
     with_dashboard: bool,
     interrupts: &mut Interrupts,
-) -> Outcome<()> {
+) -> Outcome<PathBuf> {
     let (started, is_json, is_quiet) = (options.started, options.json, options.quiet);
     // A command that names its run directory cannot be repeated as it is, because the directory is then taken.
     let is_repeatable = matches!(start, Start::New { name: None, directory: None, .. });
@@ -98,11 +116,11 @@ pub(super) async fn launch(
         remark(&format!("warning: {warning}"));
     }
     if is_json {
-        return launcher::print_summary_line(&summary);
+        return launcher::print_summary_line(&summary).map(|()| directory);
     }
     let name = if is_built_in(&plan.model.name) { &plan.model.name } else { &plan.name };
     let (servers, workers) =
-        (pluralize(plan.cluster.servers, "server"), pluralize(plan.cluster.workers, "worker"));
+        (pluralize(plan.described_servers(), "server"), pluralize(plan.cluster.workers, "worker"));
     let elapsed = time(started.elapsed().unwrap_or_default().as_secs_f64());
     let repeat = match config.workload.script() {
         // A plan does not contain a script's initial parameters.
@@ -114,11 +132,15 @@ pub(super) async fn launch(
         true => String::new(),
         false => format_summary(&summary, plan.data.validation > 0),
     };
+    let estimate = String::from_iter(
+        describe_estimate([&plan]).iter().flat_map(|text| wrap(text, 100, "")).map(|line| line + "\n"),
+    );
     let next_steps = next_steps(&plan, &directory, &summary, repeat);
     print(&format!(
-        "{name}, {}, {servers}, {workers}: finished in {elapsed}\n{table}\n{next_steps}",
+        "{name}, {}, {servers}, {workers}: finished in {elapsed}\n{table}{estimate}\n{next_steps}",
         plan.mode_label()
-    ))
+    ))?;
+    Ok(directory)
 }
 
 /// Names a script's strategy. In sync, users expect the result of one process, so it adds how the result differs.

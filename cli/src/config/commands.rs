@@ -20,6 +20,7 @@ fn rejection(command: &str, flag: &str) -> Option<&'static str> {
             "only `train` and `compare` run on hosts"
         }
         ("join", "resume" | "run-dir" | "name") => "RUN names the run, and repeating the command resumes it",
+        ("join", "simulate") => "a simulated cluster runs on one machine, so use `windlass train`",
         ("flower", "nproc-per-worker") => "a Flower client is one process, so raise `--workers` instead",
         ("flower", "partition") => "each client loads its own data, so partition it in the app",
         ("flower", "rounds") => "the ServerApp decides the rounds, so use `--run-config`",

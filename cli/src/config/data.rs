@@ -84,6 +84,7 @@ impl RunConfig {
         };
         plan.cluster.shards_per_server =
             self.settings.cluster.shards_per_server.unwrap_or_else(|| plan.default_shards_per_server());
+        plan.simulate_servers();
         if let (Mode::Fedavg(fedavg), None) = (&plan.mode, federated::specified_rounds(self, script)) {
             let rounds = federated::rounds_for_epochs(&plan, fedavg);
             plan.mode = Mode::Fedavg(Fedavg { rounds, ..fedavg.clone() });
@@ -102,6 +103,7 @@ impl RunConfig {
             }
         }
         self.warn_if_one_client_per_round(&plan);
+        self.note_unused_links(&plan);
         // A comparison checks its budget instead.
         if !plan.is_open() && !self.is_compared {
             warn_if_never_evaluated(self.settings.optimization.evaluate_every, plan.goal());

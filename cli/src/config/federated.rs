@@ -2,7 +2,7 @@
 
 use windlass_common::plan::{
     Aggregation, COHORT_MAX, ClientWeighting, Clients, Fedavg, Heterogeneity, Hosting, LocalWork, Partition,
-    Plan, ROUNDS_MAX, Sampler, StragglerWork,
+    Plan, ROUNDS_MAX, Sampler, Simulation, StragglerWork,
 };
 use windlass_runs::ModeName;
 
@@ -82,6 +82,7 @@ pub(super) fn heterogeneity(settings: &TrainingFlags) -> Heterogeneity {
         link_rate: flags.link_rate,
         link_latency: flags.link_latency,
         server_link_rate: flags.server_link_rate,
+        simulation: flags.simulate.then_some(Simulation { servers: 1, shards_per_server: 1 }),
     }
 }
 

@@ -28,6 +28,7 @@ pub(crate) mod rules;
 mod run_config;
 mod script_hints;
 mod settings;
+mod simulation;
 pub(crate) mod study;
 mod table;
 mod task;

@@ -35,6 +35,8 @@ pub(crate) struct ModelSpec {
     pub(crate) share: Option<ShareStrategy>,
     /// The length of the opaque state that follows the initial parameters.
     pub(crate) state_bytes: u64,
+    /// The memory that the script's process shares with no other, or 0 if the system does not tell.
+    pub(crate) process_bytes: u64,
     /// The host memory of each worker, as far as the script knows it.
     pub(crate) host_bytes: HostBytes,
     /// The default of the servers' learning rate.

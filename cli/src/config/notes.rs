@@ -53,6 +53,12 @@ impl RunConfig {
         }
     }
 
+    pub(super) fn note_unused_links(&self, plan: &Plan) {
+        if plan.heterogeneity.has_links() && !plan.links().has_links() && !self.is_compared {
+            remark_once("note: a single worker shares its node with the servers, so it pays for no link");
+        }
+    }
+
     /// Points out the examples that are left over when they are divided into equal parts.
     pub(super) fn note_omitted_examples(plan: &Plan, examples: u64) {
         let (partition, unused) = (&plan.clients.partition, examples % u64::from(plan.clients.count));

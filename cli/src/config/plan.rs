@@ -31,6 +31,7 @@ impl RunConfig {
     /// If a flag does not apply or is out of range.
     pub(crate) fn draft(&self, name: &str) -> Outcome<Plan> {
         rules::check(self)?;
+        self.check_simulation()?;
         if let Some(stored) = &self.stored_plan {
             let plan = Plan { name: name.to_owned(), ..stored.clone() };
             plan.check().or_exit(Exit::Usage)?;
@@ -196,6 +197,7 @@ impl RunConfig {
             },
             model,
         };
+        plan.simulate_servers();
         plan.aggregator.rule = self.custom_rule(script)?;
         privacy::draft(settings.privacy, &self.given, &mut plan)?;
         self.draft_family(&mut plan)?;

@@ -20,6 +20,10 @@ impl RunConfig {
     /// # Errors
     /// If a flag does not apply to the run, or would change a setting that is fixed.
     pub(crate) fn resumed_draft(&self, before: &Plan) -> Outcome<Plan> {
+        if before.is_simulated() {
+            return Err(Failure::usage("`--resume` cannot be used with a simulated run")
+                .with_hint("start it again, which gives the same result"));
+        }
         self.check_workload(before)?;
         match &self.stored_plan {
             Some(stored) if self.ranks.is_some() => {

@@ -180,6 +180,7 @@ pub(super) const RULES: &[Rule] = &[
     rule(Flag::DpNoise,          All,             ROUNDS,    Keeps(|c, p| c.settings.privacy.dp_noise.is_none_or(|z| p.aggregator.privacy.is_some_and(|dp| dp.noise == z)))),
     rule(Flag::DpDelta,          All,             ROUNDS,    Keeps(|c, p| p.aggregator.privacy.map_or(!c.given.has(Flag::DpDelta), |dp| dp.delta == c.settings.privacy.delta()))),
 
+    rule(Flag::Simulate,         All,             ANY,       Rejected),
     rule(Flag::StepTime,         All,             ANY,       Keeps(|c, p| c.settings.emulation.step_time == p.heterogeneity.step_time)),
     rule(Flag::SlowWorkers,      All,             ANY,       Keeps(|c, p| c.settings.emulation.slow_workers == p.heterogeneity.slow_workers)),
     rule(Flag::SlowFactor,       All,             ANY,       Keeps(|c, p| c.settings.emulation.slow_factor == p.heterogeneity.slow_factor)),

@@ -153,11 +153,12 @@ impl RunConfig {
             return Err(Failure::usage("the script's arguments have {lr}, but there is no `--local-lr`")
                 .with_hint("pass `--local-lr` in a federated mode, or replace {lr} with a number"));
         }
+        let has_no_checkpoints = flags.training.emulation.simulate && !given.has(Flag::CheckpointEvery);
         Ok(Self {
             script_lr,
             checkpoints: Checkpoints {
-                every: flags.checkpoint_every,
-                adaptive: !given.has(Flag::CheckpointEvery),
+                every: if has_no_checkpoints { Cadence::Never } else { flags.checkpoint_every },
+                adaptive: !given.has(Flag::CheckpointEvery) && !has_no_checkpoints,
                 keep: flags.keep,
             },
             log: flags.log,
@@ -311,7 +312,7 @@ fn expand_diloco(settings: &mut TrainingFlags, given: &Given) {
     settings.mode.name = ModeName::Sync;
     settings.mode.sync_every.get_or_insert(Cadence::Steps(100));
     settings.optimization.lr.get_or_insert(LearningRate::Value(0.7));
-    if !given.has(Flag::Membership) {
+    if !given.has(Flag::Membership) && !settings.emulation.simulate {
         settings.cluster.membership = MembershipFlag::Elastic;
     }
     if !given.has(Flag::Optimizer) {

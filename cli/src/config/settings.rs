@@ -119,13 +119,20 @@ impl RunConfig {
         }
         let cluster = &self.settings.cluster;
         let most = if cluster.membership == MembershipFlag::Fixed { SERVERS_MAX } else { SERVERS };
-        let servers = self.topology().node_count().unwrap_or(SERVERS).clamp(1 + cluster.replicas, most);
+        let emulation = &self.settings.emulation;
+        let simulated_nodes =
+            (emulation.simulate && emulation.server_link_rate.is_none()).then_some(cluster.workers);
+        let servers = simulated_nodes
+            .or(self.topology().node_count())
+            .unwrap_or(SERVERS)
+            .clamp(1 + cluster.replicas, most);
         servers.min(self.ranks.unwrap_or(u32::MAX))
     }
 
     pub(super) fn topology(&self) -> Topology {
         // Shared memory would hide the cost of traffic from a comparison that stands for a cluster.
-        let emulates_cluster = self.is_compared && !self.is_alone && self.nodes.is_empty();
+        let emulates_cluster =
+            self.is_compared && !self.is_alone && self.nodes.is_empty() && !self.is_simulation();
         Topology {
             shared_memory: !self.settings.cluster.no_shared_memory && !emulates_cluster,
             nodes: self.nodes_of(self.settings.cluster.workers),

@@ -32,7 +32,7 @@ impl PreparedRun {
     pub(crate) async fn execute(mut self, interrupts: &mut Interrupts) -> Outcome<Summary> {
         let (script, resumed) = (self.script.take(), self.resumed.take());
         let Self { planned, directory, config, options, programs, .. } = &self;
-        let (plan, ticks) = (&planned.plan, CpuTicks::now());
+        let (plan, ticks) = (&planned.plan, CpuTicks::now().filter(|_| !planned.plan.is_simulated()));
         let script_hash = config.workload.script().and_then(hash_sources);
         finish::write_clients_file(planned, directory);
         let hosts = Vec::from_iter(options.cluster.iter().flat_map(|cluster| cluster.hardware()));

@@ -104,7 +104,7 @@ pub(super) fn record_success(
     } else if plan.mode.local().is_some() {
         summary.launcher.validation = outcome.metrics.record().validation_after(summary.steps);
     }
-    summary.launcher.limit = limit::of_run(plan, &summary);
+    summary.launcher.limit = limit::of_run(plan, &summary).filter(|_| !plan.is_simulated());
     if config.workload.script().is_some() {
         // The plan holds only a placeholder.
         summary.batch = None;

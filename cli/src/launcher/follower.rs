@@ -128,7 +128,7 @@ async fn set_up(
     let mut spec = node.spec(directory, plan.cluster.servers, &plan.topology)?;
     let servers = spec.roles.len() as u32 - u32::from(node.worker().is_some());
     // A script's worker is checked once it has declared its model.
-    memory_check::check(&plan, None, servers, u32::from(node.worker().is_some() && script.is_none()))?;
+    memory_check::check(&plan, (None, 0), servers, u32::from(node.worker().is_some() && script.is_none()))?;
     if node.worker().is_some() {
         spec.data = config.data_path()?;
         spec.model_copy = node.model_copy(directory).filter(|_| plan.is_federation());

@@ -20,13 +20,30 @@ struct NodeMemory {
     available: u64,
 }
 
-/// Checks that this many servers and workers fit into this node. Warns if other programs would have to free memory.
+/// Few scripts need more than this before they declare their model.
+const SCRIPT_BYTES_TYPICAL_MAX: u64 = 2 << 30;
+
+/// Whether a simulated run has so many workers that one should show what a script needs before all start.
+pub(super) fn may_not_start(plan: &Plan) -> bool {
+    let most = SCRIPT_BYTES_TYPICAL_MAX * u64::from(plan.cluster.workers);
+    plan.is_simulated()
+        && plan.cluster.workers > 1
+        && NodeMemory::read(Path::new("/")).is_some_and(|node| most > node.available)
+}
+
+/// Checks that this many servers and workers fit into this node. `workload` is what a script has declared, and the bytes of
+/// a built-in model's training data. Warns if other programs would have to free memory.
 /// Where the system does not report its memory as Linux does, nothing is checked.
 ///
 /// # Errors
 /// If they need more than the node has.
-pub(super) fn check(plan: &Plan, script: Option<&ModelSpec>, servers: u32, workers: u32) -> Outcome<()> {
-    check_with(plan, script, (servers, workers), 0)
+pub(super) fn check(
+    plan: &Plan,
+    workload: (Option<&ModelSpec>, u64),
+    servers: u32,
+    workers: u32,
+) -> Outcome<()> {
+    check_with(plan, workload, (servers, workers), 0)
 }
 
 /// The same for a node whose servers were started before its worker had declared the model.
@@ -34,17 +51,27 @@ pub(super) fn check(plan: &Plan, script: Option<&ModelSpec>, servers: u32, worke
 /// # Errors
 /// If they need more than the node has.
 pub(super) fn check_running(plan: &Plan, script: &ModelSpec, servers: u32) -> Outcome<()> {
-    check_with(plan, Some(script), (servers, 1), servers)
+    check_with(plan, (Some(script), 0), (servers, 1), servers)
 }
 
 fn check_with(
     plan: &Plan,
-    script: Option<&ModelSpec>,
+    (script, data_bytes): (Option<&ModelSpec>, u64),
     (servers, workers): (u32, u32),
     running_servers: u32,
 ) -> Outcome<()> {
     let Some(node) = NodeMemory::read(Path::new("/")) else { return Ok(()) };
-    let floor = MemoryFloor::of(plan, script)?;
+    let mut floor = MemoryFloor::of(plan, script)?;
+    // A script's workers are running already, and their parameters are no longer counted as available.
+    let mut held = script.map_or(0, |script| script.host_bytes.now);
+    let mut hint =
+        "use fewer workers or a smaller model, or spread the run over more nodes with `windlass join`";
+    if plan.is_simulated() {
+        // With many workers of a small model, their interpreters and data matter more than their parameters.
+        let process = script.map_or(data_bytes, |script| script.process_bytes.saturating_sub(held));
+        (floor.worker, held) = (floor.worker + process, held + script.map_or(0, |_| process));
+        hint = "all simulated workers run on this machine, so use fewer of them";
+    }
     let needed = floor
         .server
         .saturating_mul(servers.into())
@@ -63,15 +90,11 @@ fn check_with(
             Exit::System,
             format!("{need}, but the limit is {}", bytes(node.limit as f64)),
         )
-        .with_hint(
-            "use fewer workers or a smaller model, or spread the run over more nodes with `windlass join`",
-        ));
+        .with_hint(hint));
     }
-    // A script's workers are running already, and their parameters are no longer counted as available.
-    let held = script.map_or(0, |script| script.host_bytes.now.saturating_mul(workers.into()));
     let available = node
         .available
-        .saturating_add(held)
+        .saturating_add(held.saturating_mul(workers.into()))
         .saturating_add(floor.server.saturating_mul(running_servers.into()));
     if needed > available {
         remark(&format!("warning: {need}, but only {} is available [low-memory]", bytes(available as f64)));

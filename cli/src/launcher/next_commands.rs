@@ -46,7 +46,14 @@ pub(super) fn hints(failure: &Failure, run: &PreparedRun, outcome: &RunOutcome) 
 /// The command of this process for a new run directory, with the seed of its run.
 pub(crate) fn new_run_command(config: &RunConfig, plan: &Plan) -> String {
     let seed = config.has_random_seed().then_some(plan.seed);
-    shell::command_line(for_new_run(std::env::args_os().skip(1), seed))
+    let mut words = for_new_run(std::env::args_os().skip(1), seed);
+    let flags_end = words.iter().position(|word| word == "--").unwrap_or(words.len());
+    let has_step_time =
+        words[..flags_end].iter().any(|word| word.to_string_lossy().starts_with("--step-time"));
+    if let Some(measured) = plan.heterogeneity.step_time.filter(|_| !has_step_time) {
+        words.splice(flags_end..flags_end, ["--step-time".into(), measured.to_string().into()]);
+    }
+    shell::command_line(words)
 }
 
 /// Omits the flags that name the run's directory, and adds the seed.
@@ -71,7 +78,7 @@ fn resume_hint(failure: &Failure, run: &PreparedRun, outcome: &RunOutcome) -> Op
     if options.is_compared {
         return Some("run the same command again to reuse the finished runs".to_owned());
     }
-    if plan.clients.driven_by_app {
+    if plan.clients.driven_by_app || config.is_simulation() {
         return None;
     }
     let is_joined = options.node.is_some();

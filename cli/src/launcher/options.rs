@@ -99,6 +99,14 @@ impl LaunchOptions {
         }
     }
 
+    /// A restart or a skipped evaluation would make a simulated run depend on the real clock.
+    pub(super) fn adapt_to_simulation(&mut self) {
+        self.restarts = 0;
+        if self.evaluation == EvalTiming::Live {
+            self.evaluation = EvalTiming::Complete;
+        }
+    }
+
     /// The flags that the plan does not store, each with a leading space.
     pub(crate) fn unstored_arguments(&self) -> String {
         self.target.map(|target| format!(" --target {target}")).unwrap_or_default()

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use windlass_common::exit::Exit;
 use windlass_common::metric::{ACCURACY, AUC, Metric};
-use windlass_common::plan::{Mode, Plan};
+use windlass_common::plan::Mode;
 use windlass_common::records::LauncherSummary;
 use windlass_process::{Failure, OrExit, Outcome, remark};
 use windlass_ps::aggregator::rule;
@@ -18,7 +18,7 @@ use windlass_transport::CongestionControl;
 use super::initial_state::{self, InitialState};
 use super::options::{LaunchOptions, Start};
 use super::programs::Programs;
-use super::script::{Declared, ScriptOptions, ScriptWorkers};
+use super::script::{self, Declared, ScriptOptions, ScriptWorkers};
 use super::signals::Interrupts;
 use super::{memory_check, piped_data};
 use crate::config::{ModelSpec, Planned, RunConfig, ScriptHints};
@@ -77,6 +77,9 @@ async fn start_new(
     // Check as much as possible before the directory exists, so that a corrected command can use the same one.
     let draft = config.draft(location.name())?;
     rule::check(config.rule_source(), &draft)?;
+    if config.is_simulation() {
+        options.adapt_to_simulation();
+    }
     options.cluster.iter().try_for_each(|hosts| hosts.check(draft.cluster.workers, config.servers_max()))?;
     let claim = || {
         location
@@ -98,6 +101,11 @@ async fn start_new(
         let (_, directory) = claimed.insert(claim()?);
         script_result::clear(directory)?;
         let script_options = ScriptOptions::new(&options).starting(initial_model.clone());
+        if memory_check::may_not_start(&draft) {
+            let alone =
+                script::inspect(command, &draft, directory, script_options.clone(), interrupts).await?;
+            memory_check::check(&draft, (Some(&alone.spec), 0), 0, draft.cluster.workers)?;
+        }
         let (workers, model) =
             ScriptWorkers::start(command, &draft, directory, script_options, interrupts).await?;
         (*script, declared) = (Some(workers), Some(model));
@@ -111,7 +119,7 @@ async fn start_new(
         }
     };
     check_target(config, &options, &planned, model_spec.as_ref())?;
-    check_memory(&options, &planned.plan, model_spec.as_ref())?;
+    check_memory(&options, &planned, model_spec.as_ref())?;
 
     let (name, directory) = claimed.map_or_else(claim, Ok)?;
     let plan = &mut planned.plan;
@@ -191,7 +199,7 @@ async fn resume(
     rule::adopt(config.rule_source(), &mut planned.plan)?;
     model_spec.iter().try_for_each(|script| config.adapt_to_process_group(script, &mut planned.plan))?;
     check_target(config, &options, &planned, model_spec.as_ref())?;
-    check_memory(&options, &planned.plan, model_spec.as_ref())?;
+    check_memory(&options, &planned, model_spec.as_ref())?;
 
     run_dir::privacy::check_releases(&directory, &planned.plan)?;
     let summary = summary::read(&directory).ok().flatten().unwrap_or_default();
@@ -230,7 +238,8 @@ fn claim_checkpoints(options: &LaunchOptions, directory: &Path, name: &str) -> O
     options.checkpoints.as_deref().map(claim).transpose().or_exit(Exit::Usage)
 }
 
-fn check_memory(options: &LaunchOptions, plan: &Plan, script: Option<&ModelSpec>) -> Outcome<()> {
+fn check_memory(options: &LaunchOptions, planned: &Planned, script: Option<&ModelSpec>) -> Outcome<()> {
+    let (plan, script) = (&planned.plan, (script, planned.data.as_ref().map_or(0, |data| data.bytes().0)));
     match &options.node {
         None => {
             let slots = options.cluster.as_ref().map_or(vec![u32::MAX], |hosts| hosts.slots());

@@ -112,7 +112,10 @@ fn work(summary: &Summary) -> Rows {
         ("  wasted examples", if_any(summary.examples_wasted)),
         ("  clients never used", if_any(unused).map(|unused| format!("{unused} of {}", tallies.len()))),
         ("examples", with_rate(summary.examples, summary.examples_per_s)),
-        ("training time", Some(format!("{:.1} s", seconds(summary)))),
+        (
+            if summary.simulated.is_some() { "estimated time" } else { "training time" },
+            Some(format!("{:.1} s", seconds(summary))),
+        ),
         ("startup time", summary.launcher.startup_s.map(|seconds| format!("{seconds:.2} s"))),
     ]
 }
@@ -149,7 +152,12 @@ fn efficiency(summary: &Summary) -> Rows {
     let times = summary.time_shares.map(|times| {
         let [compute, encode, network, wait, shards] =
             [times.compute, times.encode, times.wire, times.wait, times.shards].map(percent);
-        format!("compute {compute}, encode {encode}, network {network}, wait {wait}; shards busy {shards}")
+        match summary.simulated {
+            Some(_) => format!("compute {compute}, network {network}, wait {wait}"),
+            None => format!(
+                "compute {compute}, encode {encode}, network {network}, wait {wait}; shards busy {shards}"
+            ),
+        }
     });
     let restarts = |counts: &[u32]| {
         counts

@@ -49,6 +49,7 @@ impl Plan {
         if !(training.passes > 0.0 && training.passes <= 1e6 || is_open) {
             return PlanError::range("--epochs", training.passes, "use a value above 0 and at most 1000000");
         }
+        self.check_simulation()?;
         self.check_tables()?;
         self.check_ratings()?;
         self.check_hashed()?;

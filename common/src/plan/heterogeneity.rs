@@ -16,7 +16,7 @@ use std::ops::RangeInclusive;
 use serde::{Deserialize, Serialize};
 
 use self::text::Microseconds;
-use super::{PlanError, check_range};
+use super::{PlanError, Simulation, check_range};
 use crate::ids::{Step, WorkerId};
 use crate::rng::{Rng, RngPurpose};
 
@@ -58,6 +58,9 @@ pub struct Heterogeneity {
     /// The bandwidth of each server's link in each direction, which all workers share.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub server_link_rate: Option<LinkRate>,
+    /// Present if steps and transfers take their time on a computed clock, instead of being delayed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub simulation: Option<Simulation>,
 }
 
 impl Default for Heterogeneity {
@@ -71,6 +74,7 @@ impl Default for Heterogeneity {
             link_rate: None,
             link_latency: None,
             server_link_rate: None,
+            simulation: None,
         }
     }
 }
@@ -142,7 +146,7 @@ impl Heterogeneity {
             let hint = format!("use at most {workers}, the number of workers");
             return PlanError::range("--slow-workers", self.slow_workers, hint);
         }
-        if self.slow_workers > 0 && self.step_time.is_none() {
+        if self.slow_workers > 0 && self.step_time.is_none() && self.simulation.is_none() {
             let hint = "slow workers multiply the emulated step time, so add `--step-time`";
             return PlanError::range("--slow-workers", self.slow_workers, hint);
         }

@@ -24,6 +24,7 @@ mod ratings;
 mod schema;
 mod secure;
 mod share;
+mod simulation;
 mod study;
 mod tables;
 mod topology;
@@ -58,6 +59,7 @@ pub use process_group::ProcessGroup;
 pub use ratings::{RatingColumns, RatingScale, RatingSchema};
 pub use schema::{DecimalSeparator, FeatureScale, Schema};
 pub use share::ShareStrategy;
+pub use simulation::{SIMULATED_RATE_CHECKED, Simulation};
 pub use study::{SITES_MAX, Study};
 pub use topology::Topology;
 
@@ -73,7 +75,7 @@ use crate::schedule::Schedule;
 use crate::text::is_default;
 
 /// The current version of the plan's file format.
-pub const FORMAT: u32 = 15;
+pub const FORMAT: u32 = 16;
 /// The oldest plan format that can be read.
 ///
 /// A plan is never upgraded. A plan without a schema does not gain one, and its data is read in the same way

@@ -39,12 +39,12 @@ impl Topology {
 impl Plan {
     /// Whether servers offer shared memory. It would bypass an emulated link, and the sites of a study are not trusted.
     pub fn uses_shared_memory(&self) -> bool {
-        self.topology.shared_memory && self.study.is_none() && !self.heterogeneity.has_links()
+        self.topology.shared_memory && self.study.is_none() && !self.emulated_links().has_links()
     }
 
     /// Whether a connection may use several network threads. The reasons against it are those for shared memory.
     pub fn allows_lanes(&self) -> bool {
-        self.study.is_none() && !self.heterogeneity.has_links()
+        self.study.is_none() && !self.emulated_links().has_links()
     }
 
     /// The node of each worker, if collective calls add up each node's contributions first.
@@ -56,7 +56,7 @@ impl Plan {
     /// The server that adds up a worker's chunks with those of its node, and the workers of that node.
     pub fn summing_server(&self, worker: WorkerId) -> Option<(ServerId, Vec<WorkerId>)> {
         let nodes =
-            self.summed_nodes().filter(|_| !self.cluster.dedicated && !self.heterogeneity.has_links())?;
+            self.summed_nodes().filter(|_| !self.cluster.dedicated && !self.emulated_links().has_links())?;
         let node = *nodes.get(worker.index()).filter(|&&node| node < self.cluster.servers)?;
         Some((
             ServerId(node),

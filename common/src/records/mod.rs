@@ -25,6 +25,6 @@ pub use event::{
 pub use milestone::{InitialModel, Milestone};
 pub use overruns::StepTimeOverruns;
 pub use summary::{
-    AccuracySpread, COMPLETED, ClientTally, LauncherSummary, Machine, PrivacySpent, PushCpuCosts, Summary,
-    ThroughputLimit, TimeFractions, UpdateNorms,
+    AccuracySpread, COMPLETED, ClientTally, LauncherSummary, Machine, PrivacySpent, PushCpuCosts, Simulated,
+    Summary, ThroughputLimit, TimeFractions, UpdateNorms,
 };

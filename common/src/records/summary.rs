@@ -120,6 +120,9 @@ pub struct Summary {
     /// How closely workers matched `--step-time`, summed over all workers.
     #[serde(skip_serializing_if = "StepTimeOverruns::is_empty")]
     pub step_time: StepTimeOverruns,
+    /// Present if the run's times and wire bytes are estimates.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub simulated: Option<Simulated>,
     /// The norms of the applied updates in fedavg, without differential privacy or secure aggregation.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub update_norms: Option<UpdateNorms>,
@@ -141,6 +144,14 @@ impl Summary {
     pub fn step_time_distortion(&self) -> Option<StepTimeOverruns> {
         self.step_time.distort_timings().then_some(self.step_time)
     }
+}
+
+/// What the clock of a simulated run has found besides its times.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Simulated {
+    /// Bandwidths in bits per second, ascending, each with the factor by which the run would take longer at that
+    /// `--link-rate`. It is empty if the training itself would be different there.
+    pub time_factors: Vec<(u64, f64)>,
 }
 
 /// The distribution of the L2 norms of updates, without their statistics, to two significant digits.

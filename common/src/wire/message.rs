@@ -41,6 +41,8 @@ pub struct Header {
     pub worker: WorkerId,
     /// The incarnation of that worker.
     pub incarnation: Incarnation,
+    /// In a simulated run, present on each request that has to wait for its turn.
+    pub stamp: Option<super::Stamp>,
     /// The message.
     pub body: Body,
 }

@@ -14,6 +14,7 @@ mod replica;
 mod rows;
 mod script;
 mod setup;
+mod stamp;
 mod status;
 mod study;
 
@@ -47,6 +48,7 @@ pub use script::{
     POST_VALUE_BYTES_MAX, POSTS_BYTES_MAX, PublicationId, RankNotice, STATE_BYTES_MAX, StageInfo, WorkCounts,
 };
 pub use setup::{SETUP_CALLS_MAX, SETUP_ELEMENTS_MAX, SetupAnswer, SetupCall, SumReply, SumRequest, SumStep};
+pub use stamp::{RequestTiming, Stamp};
 pub use status::{
     BlockedPull, CheckpointStatus, CompletedCheckpoint, Phase, ReplicaStatus, ShardStatus, Status,
     StudyProgress, Traffic, WorkerState, WorkerStatus,
@@ -57,7 +59,7 @@ pub use study::{
 };
 
 /// The version of the wire protocol. Peers with a different version are rejected.
-pub const PROTOCOL: u16 = 47;
+pub const PROTOCOL: u16 = 48;
 /// The maximum size of a header in bytes, excluding [its rows](Body::row_bytes). This is enough for a plan
 /// with the maximum number of variables.
 pub const HEADER_BYTES_MAX: usize = 32 << 20;
@@ -93,7 +95,7 @@ impl Envelope {
     /// Builds a header from this envelope and a message.
     pub fn header(self, body: Body) -> Header {
         let Self { run, lineage, membership, worker, incarnation } = self;
-        Header { protocol: PROTOCOL, run, lineage, membership, worker, incarnation, body }
+        Header { protocol: PROTOCOL, run, lineage, membership, worker, incarnation, stamp: None, body }
     }
 }
 
@@ -212,6 +214,7 @@ mod tests {
             membership: MembershipVersion(2),
             worker: WorkerId(3),
             incarnation: Incarnation(4),
+            stamp: None,
             body,
         }
     }

@@ -44,6 +44,8 @@ pub enum ControlRequest {
     /// The worker has pushed the last step of this epoch, and asks whether the others have too. It repeats the
     /// request until they have.
     EndEpoch { epoch: u64 },
+    /// In a simulated run, asks whether the reply to the worker's background push has arrived by the end of its last step.
+    HasReplyArrived,
 }
 
 /// Selects the data that a worker fetches from a shard.
@@ -91,6 +93,10 @@ pub enum ControlResponse {
     Posts(Vec<Option<Vec<u8>>>),
     /// Whether the worker may begin its next epoch.
     EpochOver(bool),
+    /// A simulated run has recorded the milestone at this time of its log.
+    RecordedAt(u64),
+    /// Whether that reply has arrived.
+    ReplyArrived(bool),
 }
 
 /// The stage of a run.

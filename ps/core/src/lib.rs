@@ -5,6 +5,7 @@
 //! - [`coordinator::Coordinator`] makes the run-wide decisions about membership, step cohorts, checkpoints
 //!   and recovery.
 //! - `replica` keeps a shard's standby identical to its primary.
+//! - [`simulation::Clock`] decides when the requests of a simulated run reach the other two.
 //!
 //! Shards and the coordinator are state machines that consume events and produce effects. They perform no
 //! I/O, read no clock and start no threads. The surrounding *shell* supplies the time, delivers messages and
@@ -26,6 +27,7 @@ pub mod shard;
 #[cfg(test)]
 #[cfg(target_os = "linux")]
 mod scaling_tests;
+pub mod simulation;
 pub mod store;
 
 pub use collective::{LentElements, node_sums};

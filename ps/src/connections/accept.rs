@@ -61,6 +61,13 @@ impl ConnectionContext {
         self.served.get()?.shards.iter().find(|(id, _)| *id == shard).map(|(_, handle)| handle)
     }
 
+    /// A handle through which one stream reaches a shard.
+    fn handle_for_stream(&self, shard: &ShardHandle) -> ShardHandle {
+        let mut handle = shard.clone();
+        handle.gate = self.control.as_ref().filter(|it| it.plan.is_simulated()).map(|it| it.inputs.clone());
+        handle
+    }
+
     fn new_session(&self) -> SessionId {
         SessionId(self.next_session_id.fetch_add(1, Ordering::Relaxed))
     }
@@ -149,7 +156,8 @@ async fn serve_stream(
         Err(error) => Reject::Malformed { reason: error.to_string() },
         Ok(Header { body, .. }) if !may_open(peer, &body, shared.sums.is_some()) => forbidden(peer, &body),
         Ok(header @ Header { body: Body::Open { shard }, .. }) if let Some(handle) = shared.shard(shard) => {
-            let (session, handle, pool) = (shared.new_session(), handle.clone(), Arc::clone(&shared.pool));
+            let (session, handle, pool) =
+                (shared.new_session(), shared.handle_for_stream(handle), Arc::clone(&shared.pool));
             let _observer_guard = match peer {
                 Role::Observer => Some(shared.observer_lock.read().await),
                 _ => None,
@@ -163,7 +171,7 @@ async fn serve_stream(
             if let Some(handle) = shared.shard(shard) =>
         {
             let shards = shared.served.get().map_or(0, |served| served.placement.len() as u32);
-            let (session, handle) = (shared.new_session(), (handle.clone(), shards));
+            let (session, handle) = (shared.new_session(), (shared.handle_for_stream(handle), shards));
             let context = (connection, shared.is_study, Arc::clone(&shared.meters));
             return log_end(call_stream::serve(session, header.envelope(), context, stream, handle).await);
         }

@@ -96,6 +96,8 @@ impl CallReader {
             }
             self.receiver.set_metered(matches!(header.body, Body::Chunk(_) | Body::Lookup { .. }));
             self.receiver.meter_as_payload(header.body.row_bytes());
+            let (read_before, row_bytes) =
+                (self.receiver.payload_bytes_read(), header.body.row_bytes() as u64);
             let kind = match header.body {
                 Body::Chunk(chunk) => {
                     chunk.check(from.worker, self.shard.push_reader.shape.codecs).map_err(invalid_call)?;
@@ -119,7 +121,9 @@ impl CallReader {
                 }
                 other => return Err(SessionError::Rejected(forbidden(self.peer, &other))),
             };
-            self.shard.request(Event::Script(ScriptRequest { session: self.session, from, kind })).await;
+            let bytes = self.receiver.payload_bytes_read() - read_before + row_bytes;
+            let event = Event::Script(ScriptRequest { session: self.session, from, kind });
+            self.shard.submit((from.worker, header.stamp), event, bytes).await;
         }
         Ok(())
     }

@@ -19,6 +19,16 @@ pub(crate) enum ReplyPayload {
     Changes(SparsePayload),
 }
 
+impl ReplyPayload {
+    pub(crate) fn sent_bytes(&self) -> u64 {
+        let chunks = match self {
+            Self::Whole(chunks) => chunks,
+            Self::Changes(payload) => payload.chunks(),
+        };
+        chunks.iter().map(|chunk| chunk.len() as u64).sum()
+    }
+}
+
 /// Encodes a client's residual for a worker, without copying its elements.
 pub(crate) fn encode_residual((client, residual): (ClientId, Residual)) -> (Body, ReplyPayload) {
     let payload_bytes = 4 * residual.len() as u64;

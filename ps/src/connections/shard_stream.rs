@@ -131,6 +131,7 @@ impl RequestReader {
         {
             return self.receive_residuals(&header).await;
         }
+        let (read_before, row_bytes) = (self.receiver.payload_bytes_read(), header.body.row_bytes() as u64);
         let (push, pull) = match (header.body, self.peer) {
             (Body::PullSnapshot { point }, Role::Observer) => {
                 let session = self.session;
@@ -168,13 +169,14 @@ impl RequestReader {
             },
             None => None,
         };
-        let Header { run, lineage, membership, worker, incarnation, .. } = header;
+        let Header { run, lineage, membership, worker, incarnation, stamp, .. } = header;
         let request =
             Request { session: self.session, run, lineage, worker, membership, incarnation, push, pull };
         if let Some(pull) = &request.pull {
             *self.latest_pull.lock() = Some((Instant::now(), pull.codec));
         }
-        self.shard.request(Event::Request(request)).await;
+        let bytes = self.receiver.payload_bytes_read() - read_before + row_bytes;
+        self.shard.submit((worker, stamp), Event::Request(request), bytes).await;
         Ok(())
     }
 
@@ -272,7 +274,7 @@ async fn write_replies(
     constants: SharedConstants,
 ) {
     let mut header = AlignedVec::new();
-    while let Some(PendingReply { reply, mut tail_released }) = outgoing.recv().await {
+    while let Some(PendingReply { reply, mut tail_released, size_sender }) = outgoing.recv().await {
         let frames = match reply {
             Reply::RestoreResidual { residuals } => {
                 residuals.into_iter().map(reply_payload::encode_residual).collect()
@@ -289,6 +291,9 @@ async fn write_replies(
             }
         };
         for (body, payload) in frames {
+            if let Some(sender) = &size_sender {
+                let _ = sender.send(payload.sent_bytes());
+            }
             if let Err(error) = envelope.header(body).encode(&mut header) {
                 tracing::error!(%error, "could not encode a response");
                 return;

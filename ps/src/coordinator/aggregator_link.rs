@@ -16,6 +16,8 @@ use crate::connections::push_payload::Gradient;
 pub(super) struct AggregatorLink {
     pub(super) thread: Option<AggregatorThread>,
     pub(super) export: Option<Export>,
+    /// Whether the aggregator is working on a round.
+    pub(super) is_busy: bool,
     /// The aggregator's state after the last round that it has closed.
     pub(super) state: Bytes,
     /// Its state for the checkpoint in progress.

@@ -23,6 +23,7 @@ use crate::connections::error::SessionError;
 use crate::connections::permissions::{check_site, forbidden};
 use crate::connections::secure_stream::Lobby;
 use crate::coordinator::final_model::{FinalModel, ModelPiece};
+use crate::coordinator::gate::HeldInput;
 use crate::coordinator::message::{
     CoordinatorInput, OutgoingMessage, QUEUED_OUTGOING_MAX, SharedPlacement, send_input,
 };
@@ -101,19 +102,20 @@ struct ControlReader<'a> {
 
 impl ControlReader<'_> {
     async fn run(&mut self, first: Header) -> Result<(), SessionError> {
-        self.handle_message(first.body).await?;
+        self.handle_message(first).await?;
         let limit =
             if let Role::Server(_) = self.connection.peer() { HEADER_BYTES_MAX } else { CONTROL_BYTES_MAX };
         while let Some(bytes) = self.receiver.header(limit, &mut self.header).await? {
             let header = Header::decode(bytes).map_err(SessionError::malformed)?;
-            self.handle_message(header.body).await?;
+            self.handle_message(header).await?;
         }
         Ok(())
     }
 
     /// Handles a message, if the peer's certificate allows it.
-    async fn handle_message(&mut self, body: Body) -> Result<(), SessionError> {
+    async fn handle_message(&mut self, Header { body, stamp, .. }: Header) -> Result<(), SessionError> {
         let (session, inputs) = (self.session, &self.control.inputs);
+        let stamp = stamp.filter(|_| self.control.plan.is_simulated());
         if self.control.plan.study.is_some() {
             check_site(self.peer, &body)?;
         }
@@ -151,7 +153,7 @@ impl ControlReader<'_> {
                 Event::WorkerExited { session, worker, process, exit_reason }
             }
             (Body::Ask { number, question }, Role::Worker(worker)) => {
-                if let ControlRequest::Reached(milestone) = &question {
+                if let (ControlRequest::Reached(milestone), None) = (&question, stamp) {
                     send_input(inputs, CoordinatorInput::Milestone(worker, milestone.clone())).await;
                 }
                 Event::WorkerRequest { session, number, question }
@@ -212,7 +214,13 @@ impl ControlReader<'_> {
             (Body::ShutDown, Role::Server(server)) => Event::ServerShutDown { session, server },
             (body, peer) => return Err(SessionError::Rejected(forbidden(peer, &body))),
         };
-        send_input(inputs, event).await;
+        let input = match (stamp, self.peer) {
+            (Some(_), Role::Worker(worker)) => {
+                CoordinatorInput::Held { worker, stamp, input: HeldInput::Control(event) }
+            }
+            _ => event.into(),
+        };
+        send_input(inputs, input).await;
         Ok(())
     }
 

@@ -11,7 +11,7 @@ use windlass_common::ids::{ShardId, Step, WorkerId};
 use windlass_common::plan::Plan;
 use windlass_common::records::{Milestone, ReleasedSum, StepTimeOverruns};
 use windlass_common::wire::{
-    Body, Envelope, InitialState, Profile, Replicas, Report, ServerMeter, StopReason,
+    Body, Envelope, InitialState, Profile, Replicas, Report, ServerMeter, Stamp, StopReason,
 };
 use windlass_ps_core::SessionId;
 use windlass_ps_core::coordinator::{Aggregated, Event};
@@ -20,8 +20,11 @@ use windlass_ps_core::store::SharedSlice;
 use windlass_transport::Connection;
 
 use crate::connections::push_payload::Gradient;
+use crate::coordinator::gate::{HeldInput, ReplyNote};
 use crate::coordinator::run_counters::RunCounters;
+use crate::run::local_shards::final_report;
 use crate::shard::ShardHandle;
+use crate::shard::message::ShardMessage;
 
 /// The capacity of the coordinator thread's input queue. Senders wait while it is full.
 pub(crate) const QUEUED_INPUTS_MAX: usize = 4096;
@@ -40,6 +43,10 @@ pub(crate) enum CoordinatorInput {
     Send { session: SessionId, body: Body },
     /// An event for the coordinator core.
     Event(Event),
+    /// A worker's request in a simulated run, which waits for its turn.
+    Held { worker: WorkerId, stamp: Option<Stamp>, input: HeldInput },
+    /// The shard of a simulated run has replied on this stream.
+    Replied { session: SessionId, note: ReplyNote },
     /// Subscribes the observer on this control stream to profiles.
     SubscribeProfiles(SessionId),
     /// Timing profiles from a worker or another server.
@@ -65,6 +72,23 @@ pub(crate) enum CoordinatorInput {
     Aggregated { result: Result<Aggregated, String>, state: Bytes },
     /// Registers a shard that runs in this process.
     LocalShard { shard: ShardId, handle: ShardHandle },
+}
+
+impl CoordinatorInput {
+    /// Converts a message from a shard of this process.
+    pub(crate) fn from_shard(shard: ShardId, message: ShardMessage) -> Self {
+        match message {
+            ShardMessage::Report(report) => Self::Event(Event::Report { shard, report }),
+            ShardMessage::Replied { session, note } => Self::Replied { session, note },
+            ShardMessage::Image { .. } => unreachable!("images go directly to the checkpoint writer"),
+            ShardMessage::Export { what, pieces } => Self::Export { shard, what, pieces },
+            ShardMessage::RoundPart(part) => Self::RoundPart { shard, part },
+            ShardMessage::Final { snapshot, tables, partial } => {
+                let (report, values) = final_report(&snapshot, partial);
+                Self::FinalParameters { shard, report, values, tables }
+            }
+        }
+    }
 }
 
 impl From<Event> for CoordinatorInput {

@@ -13,6 +13,7 @@ mod evaluation_points;
 pub(crate) mod event_log;
 pub(crate) mod final_model;
 mod final_tables;
+pub(crate) mod gate;
 mod measurements;
 pub(crate) mod message;
 pub(crate) mod profiles;

@@ -62,7 +62,7 @@ pub(crate) struct RunTally {
     /// The overruns of emulated step times that workers have reported. They are not in the event log, so a
     /// recount omits them.
     #[serde(default, skip_serializing_if = "StepTimeOverruns::is_empty")]
-    step_time: StepTimeOverruns,
+    pub(super) step_time: StepTimeOverruns,
     #[serde(default)]
     pub(super) measured: Measurements,
 }
@@ -226,10 +226,6 @@ impl RunTally {
         self.partial += pushes;
     }
 
-    pub(crate) fn add_overruns(&mut self, overruns: StepTimeOverruns) {
-        self.step_time += overruns;
-    }
-
     pub(crate) fn summary(
         &self,
         plan: &Plan,
@@ -315,6 +311,7 @@ impl RunTally {
             idle_share: workers.iter().map(|(_, r)| idle(r)).collect(),
             time_shares: time_fractions(workers, plan.cluster.shards(), status.meter.shards_us),
             step_time: self.step_time,
+            simulated: None,
             privacy: None,
             launcher: LauncherSummary::default(),
         }

@@ -4,9 +4,10 @@ mod aggregation;
 mod effects;
 mod privacy;
 mod saving;
+mod simulation;
 mod telemetry;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -16,9 +17,12 @@ use tokio::sync::{mpsc, oneshot};
 use windlass_common::ids::{RunId, ServerId, ShardId, WorkerId};
 use windlass_common::plan::Plan;
 use windlass_common::records::{Event as LoggedEvent, EventLine};
-use windlass_common::wire::{Body, Envelope, InitialState, Report, SettledPushRecord, ShardCommand};
+use windlass_common::wire::{
+    Body, Envelope, InitialState, Report, ServerMeter, SettledPushRecord, ShardCommand,
+};
 use windlass_ps_core::SessionId;
 use windlass_ps_core::coordinator::{Coordinator, Effect, Event, LineagePlacement};
+use windlass_ps_core::shard::Event as ShardEvent;
 use windlass_ps_core::store::SharedSlice;
 use windlass_transport::{Connection, Role};
 
@@ -26,12 +30,14 @@ use crate::aggregator::AggregatorThread;
 use crate::checkpoint::writer::CheckpointWriter;
 use crate::clock;
 use crate::connections::meter::Meters;
+use crate::connections::push_payload::Gradient;
 use crate::coordinator::aggregator_link::AggregatorLink;
 use crate::coordinator::curve::CurveAccumulator;
 use crate::coordinator::decisions::{DECISIONS_FILE, DecisionLog};
 use crate::coordinator::evaluation_points::EvaluationPoints;
 use crate::coordinator::event_log::EventLog;
 use crate::coordinator::final_model::FinalModel;
+use crate::coordinator::gate::{Gate, ReplyNote};
 use crate::coordinator::message::{
     CoordinatorInput, LineageEnd, OutgoingMessage, PlacedShards, SharedPlacement,
 };
@@ -118,6 +124,8 @@ pub(crate) fn spawn(
         local_shards: BTreeMap::new(),
         pending_commands: Vec::new(),
         at_cut: TalliesAtCut::default(),
+        gate: plan.is_simulated().then(|| Gate::new(&plan, now)),
+        shard_events: VecDeque::new(),
         plan,
         run,
         core,
@@ -189,6 +197,10 @@ struct CoordinatorThread {
     local_shards: BTreeMap<ShardId, ShardHandle>,
     /// The commands for local shards that have not started yet.
     pending_commands: Vec<(ShardId, ShardCommand)>,
+    /// Holds the workers' requests, if the run is simulated.
+    gate: Option<Gate>,
+    /// The events that the shard of a simulated run has yet to handle.
+    shard_events: VecDeque<ShardEvent<Gradient>>,
     /// Sends the replica placement to the task that starts the shards.
     placement_sender: mpsc::Sender<PlacedShards>,
     /// The primary and standby server of each shard, shared with the control streams.
@@ -247,10 +259,12 @@ impl CoordinatorThread {
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return,
             }
+            self.advance_simulation();
             let now = Instant::now();
             if now >= next_tick || now >= self.deadline(next_tick) {
                 next_tick = now + TICK_INTERVAL;
                 self.handle_event(Event::Tick);
+                self.gate.iter_mut().for_each(|gate| gate.clock.repeat_polls_if_stalled());
                 if self.end_sender.is_some() {
                     self.tick_telemetry();
                 }
@@ -258,6 +272,7 @@ impl CoordinatorThread {
                 self.compact_log();
                 self.report_log_errors();
                 self.acknowledge_logged_records();
+                self.advance_simulation();
             }
             if now >= self.next_keepalive {
                 self.next_keepalive = now + KEEPALIVE_INTERVAL;
@@ -297,7 +312,19 @@ impl CoordinatorThread {
                 self.next_keepalive = Instant::now();
             }
             CoordinatorInput::Profiles(profiles) => self.record_profiles(profiles),
-            CoordinatorInput::Overruns(overruns) => self.tally.add_overruns(overruns),
+            CoordinatorInput::Overruns(overruns) => {
+                self.tally.step_time += overruns;
+                self.end_if_measured();
+            }
+            CoordinatorInput::Held { worker, stamp, input } => self.hold(worker, stamp, input),
+            CoordinatorInput::Replied { session, note } => {
+                if let Some(gate) = &mut self.gate {
+                    gate.note_reply(session, note);
+                }
+            }
+            // These depend on the real clock.
+            CoordinatorInput::ReadTraffic | CoordinatorInput::Event(Event::ServerMetrics { .. })
+                if self.gate.is_some() => {}
             CoordinatorInput::Milestone(worker, milestone) => {
                 self.log_event(LoggedEvent::Milestone { worker, milestone });
                 self.traffic.request();
@@ -308,30 +335,11 @@ impl CoordinatorThread {
                 shard,
                 report: Report::EvaluationPoint { point, at_us, meter },
             }) => {
-                self.log_evaluation_point(shard, point, at_us, meter);
+                self.log_evaluation_point(shard, point, at_us, self.gate.as_ref().map_or(meter, Gate::meter));
             }
             CoordinatorInput::Event(event) => {
-                if let Event::Report { shard, report: Report::Records(records) } = &event {
-                    self.log_push_records(*shard, records);
-                }
-                match &event {
-                    Event::Report { shard: ShardId(0), report: Report::CheckpointTaken { .. } }
-                        if !self.plan.is_averaging() =>
-                    {
-                        self.at_cut.settled = self.tally.clone();
-                    }
-                    Event::ServerMetrics { meter, .. } => self.tally.measured.add_meter(meter),
-                    Event::Report { report: Report::RestartPoint { .. }, .. } => {
-                        self.at_restart_point = self.tally.clone();
-                    }
-                    _ => {}
-                }
-                let lost =
-                    if let Event::SessionLost { session, .. } = &event { Some(*session) } else { None };
-                self.handle_event(event);
-                if let Some(session) = lost {
-                    self.traffic.on_session_lost(session);
-                    self.sessions.remove(&session);
+                if let Some(event) = self.order_membership(event) {
+                    self.handle_peer_event(event);
                 }
             }
             CoordinatorInput::FinalParameters { shard, report, values, tables } => {
@@ -362,6 +370,36 @@ impl CoordinatorThread {
         }
     }
 
+    /// Updates the logs and statistics with an event from a peer or a shard, and passes it to the core.
+    fn handle_peer_event(&mut self, event: Event) {
+        if let Event::Report { shard, report: Report::Records(records) } = &event {
+            self.log_push_records(*shard, records);
+        }
+        match &event {
+            Event::Report { shard: ShardId(0), report: Report::CheckpointTaken { .. } }
+                if !self.plan.is_averaging() =>
+            {
+                self.at_cut.settled = self.tally.clone();
+            }
+            Event::ServerMetrics { meter, .. } => self.tally.measured.add_meter(meter),
+            Event::Report { report: Report::RestartPoint { .. }, .. } => {
+                self.at_restart_point = self.tally.clone();
+            }
+            _ => {}
+        }
+        let lost = if let Event::SessionLost { session, .. } = &event { Some(*session) } else { None };
+        self.handle_event(event);
+        if let Some(session) = lost {
+            self.traffic.on_session_lost(session);
+            self.sessions.remove(&session);
+        }
+    }
+
+    /// The traffic of this server so far.
+    fn meter(&self) -> ServerMeter {
+        self.gate.as_ref().map_or_else(|| self.meters.total(), Gate::meter)
+    }
+
     fn log_push_records(&mut self, shard: ShardId, records: &[SettledPushRecord]) {
         for record in records {
             // A record that is sent again after a process died may be in the log already.
@@ -381,7 +419,7 @@ impl CoordinatorThread {
 
     /// Logs an event, adds it to the statistics, and reports it to the study's host, if any.
     fn log_event(&mut self, event: LoggedEvent) {
-        let line = EventLine { at_us: clock::now().0, event };
+        let line = EventLine { at_us: self.log_time().0, event };
         self.tally.record(&line);
         self.log.write(&line);
         self.report_to_study(StudyReport::Event { line, examples: self.tally.examples() });
@@ -406,6 +444,7 @@ impl CoordinatorThread {
 
     fn send_command(&mut self, shard: ShardId, command: ShardCommand) {
         match self.core.primary(shard) {
+            _ if self.gate.is_some() => self.shard_events.push_back(ShardEvent::Command(command)),
             ServerId(0) => match self.local_shards.get(&shard) {
                 Some(handle) => handle.send_command(command),
                 None => self.pending_commands.push((shard, command)),
@@ -483,6 +522,9 @@ impl CoordinatorThread {
     }
 
     fn send(&mut self, session: SessionId, mut body: Body) {
+        if let (Some(gate), Body::Answer { .. }) = (&mut self.gate, &body) {
+            gate.note_reply(session, ReplyNote::Last { bytes: 0, is_payload: false });
+        }
         let Some(ControlSession { outgoing, connection, is_admitted, .. }) = self.sessions.get_mut(&session)
         else {
             return;

@@ -38,7 +38,7 @@ use crate::coordinator::thread;
 use crate::run::directory::{self, CHECKPOINTS_DIRECTORY, MODEL_FILE, RunDirectory};
 use crate::run::feature_statistics::pool_feature_statistics;
 use crate::run::loading::while_loading;
-use crate::run::local_shards::{LineageSetup, final_report};
+use crate::run::local_shards::LineageSetup;
 use crate::run::process::ProcessState;
 use crate::runtime::{METER_REPORT_INTERVAL, SHUTDOWN_TIMEOUT, run_blocking};
 use crate::shard::message::ShardMessage;
@@ -255,18 +255,10 @@ async fn run_lineage(
     let shared = process.connection_context(plan, envelope, Some(Arc::clone(&control)));
     let (to_coordinator, meters) = (inputs.clone(), Arc::clone(&shared.meters));
     let report_shard = move |shard: ShardId, message| {
-        let input = match message {
-            ShardMessage::Report(report) => CoordinatorInput::Event(Event::Report { shard, report }),
-            ShardMessage::Image { .. } => unreachable!("images go directly to the checkpoint writer"),
-            ShardMessage::Export { what, pieces } => CoordinatorInput::Export { shard, what, pieces },
-            ShardMessage::RoundPart(part) => CoordinatorInput::RoundPart { shard, part },
-            ShardMessage::Final { snapshot, tables, partial } => {
-                let _ = to_coordinator.send(meter_report(&meters));
-                let (report, values) = final_report(&snapshot, partial);
-                CoordinatorInput::FinalParameters { shard, report, values, tables }
-            }
-        };
-        let _ = to_coordinator.send(input);
+        if let ShardMessage::Final { .. } = message {
+            let _ = to_coordinator.send(meter_report(&meters));
+        }
+        let _ = to_coordinator.send(CoordinatorInput::from_shard(shard, message));
     };
     // Without standbys the placement is known before the servers have joined.
     let is_placement_static = plan.cluster.replicas == 0;

@@ -49,7 +49,7 @@ impl<'a> ProcessState<'a> {
         envelope: Envelope,
         control: Option<Arc<ControlContext>>,
     ) -> Arc<ConnectionContext> {
-        self.endpoint.set_link_rate(plan.heterogeneity.server_link_rate);
+        self.endpoint.set_link_rate(plan.emulated_links().server_link_rate);
         Arc::new(ConnectionContext {
             idle_timeout: self.idle_timeout,
             envelope,

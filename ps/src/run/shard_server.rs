@@ -428,10 +428,13 @@ async fn send_reports(
                 let (report, values) = final_report(&snapshot, partial);
                 bodies.push((Body::Report { shard, report }, values.into_iter().map(bytes_of).collect()));
             }
-            // Images go directly to the checkpoint writer, and only server 0 exports.
+            // Images go directly to the checkpoint writer, and only server 0 exports or simulates.
             Some((
                 _,
-                ShardMessage::Image { .. } | ShardMessage::Export { .. } | ShardMessage::RoundPart(_),
+                ShardMessage::Image { .. }
+                | ShardMessage::Export { .. }
+                | ShardMessage::RoundPart(_)
+                | ShardMessage::Replied { .. },
             ))
             | None => {}
         }

@@ -12,11 +12,12 @@ use windlass_common::wire::{ProfileSource, Report, SettledPushRecord, ShardRepor
 use windlass_ps_core::SessionId;
 use windlass_ps_core::replica::{DeferredOutput, GateDecision, ReplicationGate};
 use windlass_ps_core::shard::{Effect, Event, Reply, Shard};
-use windlass_transport::Connection;
+use windlass_transport::{Connection, Role};
 
 use crate::clock;
 use crate::connections::meter::Meters;
 use crate::connections::push_payload::Gradient;
+use crate::coordinator::gate::ReplyNote;
 use crate::shard::message::{PendingReply, ShardInput, ShardMessage};
 use crate::shard::profiler::{ProfiledWork, Profiler};
 use crate::shard::replica_log::NumberedEntry;
@@ -43,8 +44,8 @@ struct ReplyQueue {
 /// A shard's core, with the sessions, replication state and meters needed to execute its effects.
 pub(super) struct ShardExecutor {
     pub(super) shard: Shard<Gradient>,
-    /// The shard's input queue, which is used here only to report its length.
-    queue: Receiver<ShardInput>,
+    /// The shard's input queue.
+    pub(super) queue: Receiver<ShardInput>,
     /// The reply queue of each attached session.
     sessions: HashMap<SessionId, ReplyQueue>,
     /// The records of settled pushes that are waiting to be sent to the coordinator as a batch.
@@ -57,6 +58,8 @@ pub(super) struct ShardExecutor {
     standby: Option<mpsc::UnboundedSender<NumberedEntry>>,
     /// Whether links to all workers are emulated.
     has_emulated_links: bool,
+    /// Whether the coordinator has to learn of each reply to a worker.
+    is_simulated: bool,
     /// Whether workers receive `Reply::Held` receipts. In modes that do not need them, each would wake a
     /// worker unnecessarily.
     sends_receipts: bool,
@@ -93,7 +96,8 @@ impl ShardExecutor {
             effects: initial_effects,
             gate: ReplicationGate::default(),
             standby: None,
-            has_emulated_links: plan.heterogeneity.has_links(),
+            has_emulated_links: plan.emulated_links().has_links(),
+            is_simulated: plan.is_simulated(),
             sends_receipts,
             in_sync_at_entry: None,
             evaluation_point,
@@ -182,7 +186,7 @@ impl ShardExecutor {
                 GateDecision::Proceed(effect) => self.execute_effect(effect),
                 GateDecision::SendAllButTail(session, reply) => {
                     let (release_tail, ends) = oneshot::channel();
-                    self.send_reply(session, PendingReply { reply, tail_released: Some(ends) });
+                    self.send_reply(session, PendingReply { tail_released: Some(ends), ..reply.into() });
                     if let Some(queue) = self.sessions.get_mut(&session) {
                         queue.release_tail = Some(release_tail);
                     }
@@ -287,8 +291,12 @@ impl ShardExecutor {
         }
     }
 
-    fn send_reply(&mut self, session: SessionId, reply: PendingReply) {
+    fn send_reply(&mut self, session: SessionId, mut reply: PendingReply) {
         let Some(ReplyQueue { replies, connection, .. }) = self.sessions.get(&session) else { return };
+        if self.is_simulated && matches!(connection.peer(), Role::Worker(_)) {
+            let note = ReplyNote::of(&mut reply);
+            self.outbox.extend(note.map(|note| ShardMessage::Replied { session, note }));
+        }
         if let Err(error) = replies.try_send(reply) {
             // Disconnect a peer that does not read its replies instead of waiting for it. It can reconnect
             // and retry.
@@ -298,7 +306,7 @@ impl ShardExecutor {
         }
     }
 
-    fn flush_records(&mut self) {
+    pub(super) fn flush_records(&mut self) {
         if !self.records.is_empty() {
             // The next batch will be about the same size.
             let next = Vec::with_capacity(self.records.len());

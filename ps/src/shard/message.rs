@@ -1,5 +1,6 @@
 //! Defines the messages to a shard, and those from a shard to its sessions and the coordinator.
 
+use crossbeam::channel::Sender;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use windlass_common::embedding::Tables;
 use windlass_common::wire::Report;
@@ -9,6 +10,7 @@ use windlass_ps_core::store::{SharedSlice, Snapshot};
 use windlass_transport::Connection;
 
 use crate::connections::push_payload::Gradient;
+use crate::coordinator::gate::ReplyNote;
 use crate::shard::replica_log::NumberedEntry;
 
 /// A reply that is queued for writing to a session's stream.
@@ -18,11 +20,13 @@ pub(crate) struct PendingReply {
     /// If set, the end of the frame is withheld until this resolves. If its sender is dropped, the end is
     /// never sent.
     pub(crate) tail_released: Option<oneshot::Receiver<()>>,
+    /// In a simulated run, receives the size of the parameters once they are encoded.
+    pub(crate) size_sender: Option<Sender<u64>>,
 }
 
 impl From<Reply> for PendingReply {
     fn from(reply: Reply) -> Self {
-        Self { reply, tail_released: None }
+        Self { reply, tail_released: None, size_sender: None }
     }
 }
 
@@ -49,6 +53,11 @@ pub(crate) enum ShardInput {
 #[derive(Debug)]
 pub(crate) enum ShardMessage {
     Report(Report),
+    /// The shard of a simulated run has replied to a worker.
+    Replied {
+        session: SessionId,
+        note: ReplyNote,
+    },
     /// The shard's part of a checkpoint, to be written.
     Image {
         checkpoint: u64,

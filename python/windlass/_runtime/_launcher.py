@@ -219,6 +219,7 @@ class Launcher(Hello):
         self.has_joined = True
         record_user_modules()
         model = {"variables": variables, "untrained": untrained, "state_bytes": len(state)}
+        model["process_bytes"] = _private_bytes()
         pieces = values if isinstance(values, list) else [values]
         self._write(model | _names.declared | options, *([*pieces, state] if self.sends_parameters else []))
         reply = self._read()
@@ -436,3 +437,12 @@ def seed() -> int:
         rng = np.random.default_rng([windlass.seed(), windlass.rank()])
     """
     return worker_info().seed
+
+
+def _private_bytes() -> int:
+    """Returns the memory that this process shares with no other, or 0 if the system does not tell."""
+    try:
+        _, resident, shared, *_ = Path("/proc/self/statm").read_text().split()
+    except OSError:
+        return 0
+    return (int(resident) - int(shared)) * os.sysconf("SC_PAGE_SIZE")

@@ -38,7 +38,8 @@ def follow() -> None:
 def _position() -> dict[str, int | None]:
     if client is None:
         return {}
-    return {"step": steps_after_push or client.known_steps(), "local_examples": client.local_examples}
+    position = {"step": steps_after_push or client.known_steps(), "local_examples": client.local_examples}
+    return position | ({"milestone_us": client.milestone_us()} if client.is_simulated() else {})
 
 
 class _Recorder:

@@ -14,19 +14,28 @@ class BackgroundPush:
     def __init__(self, client: Client, push_pull: Callable[[], int | None]) -> None:
         self._client = client
         self._result: int | BaseException | None = None
-        # Whether the push has returned or failed, so that `wait` would not block.
-        self.is_done = False
+        self._has_ended = False
+        client.begin_background_push()
         steps = client.known_steps()
         _printed.steps_after_push = None if steps is None else steps + 1
         self._thread = threading.Thread(target=self._run, args=[push_pull], name="windlass-push")
         self._thread.start()
+        if client.is_simulated():
+            # Only the clock overlaps the push. A later request must not reach the client first.
+            self._thread.join()
 
     def _run(self, push_pull: Callable[[], int | None]) -> None:
         try:
             self._result = push_pull()
         except BaseException as error:
             self._result = error
-        self.is_done = True
+        self._has_ended = True
+
+    def is_done(self) -> bool:
+        """Whether the push has returned or failed, so that `wait` would not block."""
+        if self._client.is_simulated() and not isinstance(self._result, BaseException):
+            return self._client.has_reply_arrived()
+        return self._has_ended
 
     def wait(self) -> int | None:
         """Returns what `push_pull` has returned, or raises its error."""

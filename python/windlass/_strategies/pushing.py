@@ -182,7 +182,7 @@ class Pushing(Finishing):
         began = time.monotonic()
         self.client.await_epoch(epoch)
         waited, self._steps_at_wait = time.monotonic() - began, self.progress.steps
-        # In the other modes, the push has returned the run's model, and the wait serves the means that follow.
+        # In other modes, the push has returned the run's model, and the wait serves the means that follow.
         if link.mode in ("async", "ssp") and not self.has_loaded_weights:
             self._pull_again()
             may_balance = link.mode == "async" and not (link.balances or link.syncs_in_background)

@@ -13,7 +13,6 @@ from .._runtime._connection import Connection
 
 # A value is stamped with the training, the run's step, and the number of earlier values since that step.
 _STAMP = struct.Struct(">QQQ")
-_POLL_SECONDS = 0.005
 # Workers that push together get the same mean, unless one is this much later than the others.
 _WAIT_SECONDS = 30
 
@@ -66,7 +65,7 @@ class CoordinatorStore:
                     "latest values",
                     hint="make the same calls on every worker, right after a synchronization",
                 )
-            time.sleep(_POLL_SECONDS)
+            self._client.pause()
 
     def announce(self, key: str, value: bytes) -> bytes:
         """Posts a value, and returns that of rank 0, or b"" if it has none."""
@@ -85,13 +84,13 @@ class CoordinatorStore:
         """Posts a value, and returns those of all workers, after waiting for them for at most this long."""
         deadline = time.monotonic() + seconds
         while b"" in (posted := self._client.post(key, value)) and time.monotonic() < deadline:
-            time.sleep(_POLL_SECONDS)
+            self._client.pause()
         return [found for found in posted if found]
 
     def wait_while(self, key: str, value: bytes) -> None:
         """Waits until rank 0 has replaced this value, or is gone."""
         while self.announce(key, b"") == value:
-            time.sleep(_POLL_SECONDS)
+            self._client.pause()
 
 
 def weighted_mean(messages: list[bytes], like: NDArray[np.float64]) -> NDArray[np.float64]:

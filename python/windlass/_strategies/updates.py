@@ -200,8 +200,7 @@ class Updates(Pushing):
         if self._takes_local_steps or self.launcher.syncs_in_background:
             self.client.step_alone()
         self._check_epoch_length()
-        has_reply = self._background_push is not None and self._background_push.is_done
-        if has_reply or self._is_due():
+        if self._is_due() or self._background_push is not None and self._background_push.is_done():
             self._synchronize()
             if self.launcher.has_epoch_rounds:
                 self._edits.on_update_sent(self._place)

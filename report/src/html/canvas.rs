@@ -48,6 +48,14 @@ pub(crate) struct Figure {
 }
 
 impl Figure {
+    /// Adds a line below both drawings, which stays with the figure if that is saved.
+    pub(crate) fn add_footnote(&mut self, note: &str) {
+        for drawing in [&mut self.wide, &mut self.narrow] {
+            drawing.body += &text(2.0, drawing.height + 12.0, TextAnchor::Start, "", note);
+            drawing.height += 18.0;
+        }
+    }
+
     /// Draws a figure at both sizes.
     pub(crate) fn new(
         title: &str,

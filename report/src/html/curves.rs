@@ -31,11 +31,9 @@ impl CostAxis {
                 "rounds",
                 "Curves further left need fewer rounds. In fedbuff, a round is a server step.",
             ),
-            Self::Time => (
-                "time",
-                "time since all workers were ready (s)",
-                "Curves further left train faster on this machine.",
-            ),
+            Self::Time => {
+                ("time", "time since all workers were ready (s)", "Curves further left train faster.")
+            }
             Self::WireBytes => (
                 "network traffic",
                 "upload and download (log scale)",

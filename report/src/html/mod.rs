@@ -136,6 +136,14 @@ fn list(sentences: &[String]) -> String {
 
 /// All figures, with the main one first.
 fn figures(comparison: &Comparison, all: &[Series]) -> Vec<Figure> {
+    let mut figures = draw_figures(comparison, all);
+    if comparison.estimate.is_some() {
+        figures.iter_mut().for_each(|figure| figure.add_footnote("Estimate from a simulated cluster"));
+    }
+    figures
+}
+
+fn draw_figures(comparison: &Comparison, all: &[Series]) -> Vec<Figure> {
     let by_loss =
         (![LOSS, LOG_LOSS].contains(&comparison.shown_metric().name.as_str())).then(|| Comparison {
             metric: Metric::standard(LOSS),

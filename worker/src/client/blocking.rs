@@ -627,6 +627,7 @@ impl BlockingClient {
         // pool.
         let inner = reclaim_client(&mut self.slot, &self.driver)?;
         self.spare_gradient.get_or_insert_with(|| inner.client.gradient());
+        self.timeline.stamps().begin_background_push();
         self.spawn_exchange(|mut inner| async move {
             let exchange = inner.client.push_pull_in_background(gradient, work, &mut parameters);
             let next = inner.interrupt.race(exchange).await;

@@ -25,7 +25,8 @@ use windlass_worker_core::Event;
 use super::error::ClientError;
 use super::heartbeat::Heartbeat;
 use super::run_watch::{Departure, RunWatch};
-use super::timeouts::Timeouts;
+use super::stamps::Stamps;
+use super::timeouts::{SIMULATED_SHARD_TIMEOUT, Timeouts};
 
 /// The name of the control stream's peer in error messages.
 pub(crate) const COORDINATOR: &str = "the coordinator";
@@ -78,6 +79,7 @@ pub(crate) struct ControlStream {
     pub(crate) sampling: Arc<ProfileSampling>,
     /// The timeouts that apply to the coordinator.
     pub(crate) timeouts: Timeouts,
+    pub(super) stamps: Arc<Stamps>,
     /// The connection that carries this stream.
     pub(super) coordinator: Connection,
     /// The sending half of the stream, shared with the heartbeat task.
@@ -226,6 +228,7 @@ impl ControlStream {
         let control = Arc::new(Mutex::new(control));
         Ok(Self {
             envelope,
+            stamps: Arc::new(Stamps::new(&plan)),
             plan,
             welcome,
             latest_message,
@@ -261,6 +264,11 @@ impl ControlStream {
             }
         });
         self.heartbeat_task = Some(task.abort_handle());
+    }
+
+    /// How long a shard may stay silent.
+    pub(super) fn shard_timeout(&self) -> Duration {
+        if self.stamps.is_simulated() { SIMULATED_SHARD_TIMEOUT } else { self.timeouts.silence }
     }
 
     /// Sets the step that the next heartbeat reports.
@@ -355,7 +363,7 @@ impl ControlStream {
 
     /// Sends the coordinator a message without waiting for a response.
     pub(crate) async fn notify(&mut self, body: Body) -> Result<(), ClientError> {
-        let header = self.envelope.header(body);
+        let header = self.stamps.header(self.envelope, body);
         // The lock needs a timeout, because a heartbeat that the coordinator is not reading may hold it.
         let silence = self.timeouts.silence;
         let write_timeout = |_| ClientError::NotTaken { who: COORDINATOR.into(), after: silence };
@@ -373,7 +381,13 @@ impl ControlStream {
         let sending = timeout(time_limit, async {
             let mut control = self.control.lock().await;
             for body in bodies {
-                send(&mut control, &mut AlignedVec::new(), self.envelope.header(body), COORDINATOR).await?;
+                send(
+                    &mut control,
+                    &mut AlignedVec::new(),
+                    self.stamps.header(self.envelope, body),
+                    COORDINATOR,
+                )
+                .await?;
             }
             control.finish().map_err(|e| ClientError::lost(COORDINATOR, e))?;
             Ok::<_, ClientError>(control)

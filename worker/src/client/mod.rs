@@ -36,6 +36,7 @@ mod script;
 pub(crate) mod shard_replies;
 pub(crate) mod shard_stream;
 mod site;
+mod stamps;
 mod streamed_push;
 pub(crate) mod streaming;
 mod timeline;
@@ -80,6 +81,7 @@ pub use request::Next;
 pub(crate) use request::PushInput;
 pub use run_watch::{Departure, RunWatch};
 pub use site::report_moments;
+pub use stamps::Stamps;
 pub use timeline::Timeline;
 pub use timeouts::{CLOSE_TIMEOUT, IDLE_TIMEOUT, LEAVE_TIMEOUT, STATUS_TIMEOUT, Timeouts};
 
@@ -269,8 +271,8 @@ impl Client {
                     }
                     joined => joined?,
                 };
-                endpoint.set_link_rate(session.plan.heterogeneity.link_rate);
-                endpoint.set_link_latency(session.plan.heterogeneity.link_latency);
+                endpoint.set_link_rate(session.plan.emulated_links().link_rate);
+                endpoint.set_link_latency(session.plan.emulated_links().link_latency);
                 LanePolicy::for_plan(&session.plan)?
                     .into_iter()
                     .for_each(|policy| endpoint.enable_lanes(policy));
@@ -290,7 +292,8 @@ impl Client {
             let layout = session.plan.layout().map_err(windlass_common::plan::PlanError::from)?;
             let local_steps = Arc::default();
             let has_rounds = matches!(session.plan.mode, Mode::Fedavg(_));
-            let timeline = Arc::new(Timeline::new(session.envelope.worker, has_rounds));
+            let timeline =
+                Arc::new(Timeline::new(session.envelope.worker, has_rounds, Arc::clone(&session.stamps)));
             session.start_heartbeats(Heartbeat::new(&session.plan, &connections, &local_steps, &timeline));
             let mut core = Worker::new(shard_streams.len(), AckPolicy::from_plan(&session.plan));
             core.handle(session.admitted_event(), &mut Vec::new());

@@ -21,6 +21,7 @@ use windlass_transport::{Connection, ConnectionLost, Endpoint, FrameReceiver, Fr
 use super::control_stream::{COORDINATOR, ControlStream, SessionEnd, open_stream};
 use super::error::ClientError;
 use super::idle_timeout::next_message;
+use super::stamps::Stamps;
 use super::timeouts::{DISCONNECT_REASON_TIMEOUT, REJOINS_MAX};
 
 /// The delay before the first retry. It grows linearly with each retry.
@@ -49,6 +50,7 @@ pub(super) struct ShardRouter {
     session_end: SessionEnd,
     connect_timeout: Duration,
     idle_timeout: Duration,
+    stamps: Arc<Stamps>,
     /// A progress counter that advances with each piece of a transfer, so that a long transfer does not look
     /// like a stall.
     progress: Arc<AtomicU64>,
@@ -69,6 +71,7 @@ pub(super) struct CallSender {
     shard: ShardId,
     /// The header fields sent with every message, such as the worker ID and lineage.
     envelope: Envelope,
+    stamps: Arc<Stamps>,
     sender: FrameSender,
     /// Whether the run uses secure aggregation, so that the stream may only fetch.
     is_secure: bool,
@@ -123,7 +126,8 @@ impl ShardRouter {
                 .collect(),
             session_end: session.end_watcher(),
             connect_timeout,
-            idle_timeout: session.timeouts.silence,
+            idle_timeout: session.shard_timeout(),
+            stamps: Arc::clone(&session.stamps),
             progress: Arc::clone(progress),
         })
     }
@@ -176,6 +180,7 @@ impl ShardRouter {
         let mut requests = CallSender {
             shard,
             envelope: self.envelope,
+            stamps: Arc::clone(&self.stamps),
             sender,
             is_secure: self.is_secure,
             buffer: AlignedVec::new(),
@@ -280,7 +285,7 @@ impl CallSender {
             return Err(ClientError::not_maskable());
         }
         self.sender.meter_as_payload(body.row_bytes());
-        let header = self.envelope.header(body);
+        let header = self.stamps.header(self.envelope, body);
         header.encode(&mut self.buffer).map_err(|error| ClientError::protocol("this process", error))
     }
 }

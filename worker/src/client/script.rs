@@ -1,7 +1,7 @@
 //! The requests of a worker that runs a user's script: collectives, publications, barriers and posts.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc::UnboundedReceiver;
 use windlass_common::embedding::Tables;
@@ -21,6 +21,9 @@ use super::pieces::PieceMap;
 use super::run_watch::RunWatch;
 use super::timeline::CompletedExchange;
 use super::{Client, transfer};
+
+/// The pause between two requests of a worker that is waiting for the others.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 impl Client {
     /// A view of the run's state that other threads can read.
@@ -356,14 +359,29 @@ impl Client {
     /// # Errors
     /// If the run has ended or rolled back.
     pub async fn await_epoch(&mut self, epoch: u64) -> Result<(), ClientError> {
-        const POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(5);
         loop {
             match self.ask(ControlRequest::EndEpoch { epoch }).await? {
                 ControlResponse::EpochOver(true) => return Ok(()),
-                ControlResponse::EpochOver(false) => tokio::time::sleep(POLL_INTERVAL).await,
+                ControlResponse::EpochOver(false) => self.pause().await,
                 _ => return Err(ClientError::protocol(COORDINATOR, "it did not answer the end of an epoch")),
             }
         }
+    }
+
+    /// Waits before a request that repeats the last one. In a simulated run, the coordinator delays the answer instead.
+    pub async fn pause(&self) {
+        match self.session.stamps.is_simulated() {
+            true => self.session.stamps.mark_poll(),
+            false => tokio::time::sleep(POLL_INTERVAL).await,
+        }
+    }
+
+    /// In a simulated run, whether the reply to the last background push has arrived by the end of the last step.
+    ///
+    /// # Errors
+    /// If the run is not simulated, or has ended.
+    pub async fn has_reply_arrived(&mut self) -> Result<bool, ClientError> {
+        Ok(self.ask(ControlRequest::HasReplyArrived).await? == ControlResponse::ReplyArrived(true))
     }
 
     /// Has the coordinator log how long [`await_epoch`](Self::await_epoch) took, and which model was pulled after it.
@@ -380,7 +398,10 @@ impl Client {
     /// # Errors
     /// If the run has ended or rolled back.
     pub async fn reach(&mut self, milestone: Milestone) -> Result<(), ClientError> {
-        self.ask(ControlRequest::Reached(milestone)).await.map(drop)
+        if let ControlResponse::RecordedAt(at_us) = self.ask(ControlRequest::Reached(milestone)).await? {
+            self.session.stamps.set_milestone_us(at_us);
+        }
+        Ok(())
     }
 
     /// Makes a request that can be repeated after rejoining.

@@ -12,7 +12,7 @@ use windlass_common::ids::{ClientId, ShardId};
 use windlass_common::placement::Placement;
 use windlass_common::plan::Codecs;
 use windlass_common::slice_map::SliceRange;
-use windlass_common::wire::{self, Body, Constants, Envelope, PayloadSlice, RowGradients};
+use windlass_common::wire::{self, Body, Constants, Envelope, Header, PayloadSlice, RowGradients};
 use windlass_transport::{Connection, Endpoint, FrameSender, Priority, bytes_of};
 use windlass_worker_core::{Pull, Push, Work};
 
@@ -20,6 +20,7 @@ use super::control_stream::{ControlStream, open_stream, send};
 use super::error::ClientError;
 use super::push_payload::PushPayload;
 use super::shard_replies::ShardReplies;
+use super::stamps::Stamps;
 use super::timeouts::DISCONNECT_REASON_TIMEOUT;
 
 /// The per-client residuals that a worker sends to a shard for a checkpoint.
@@ -56,6 +57,7 @@ pub(crate) struct ShardStream {
 pub(crate) struct ShardRequests {
     shard: ShardId,
     sender: FrameSender,
+    stamps: Arc<Stamps>,
     /// Scratch space for encoding message headers.
     buffer: AlignedVec<16>,
 }
@@ -72,7 +74,7 @@ impl ShardStream {
         sender.omit_zeros();
         let mut buffer = AlignedVec::new();
         send(&mut sender, &mut buffer, envelope.header(Body::Open { shard }), shard).await?;
-        let outbound = ShardRequests { shard, sender, buffer };
+        let outbound = ShardRequests { shard, sender, stamps: Arc::default(), buffer };
         let inbound = ShardReplies::new(shard, connection.clone(), receiver, codecs, idle_timeout);
         Ok(Self {
             outbound,
@@ -157,9 +159,9 @@ impl ShardStream {
         if count == 0 {
             return self.outbound.send(envelope, body, Vec::new()).await;
         }
-        let ShardRequests { sender, buffer, .. } = &mut self.outbound;
+        let ShardRequests { sender, stamps, buffer, .. } = &mut self.outbound;
         sender.meter_as_payload(body.row_bytes());
-        encode(buffer, envelope, body)?;
+        encode(buffer, &stamps.header(envelope, body))?;
         let lost = |e| ClientError::lost(shard, e);
         for number in 0..count {
             let bytes = slices.recv().await.ok_or(ClientError::Interrupted)?;
@@ -234,15 +236,16 @@ async fn connect_all(
     }
     join_all(connections.iter().map(|connection| endpoint.open_lanes(connection))).await;
     let streams = (0..).map(ShardId).zip(&shard_connections);
-    let (envelope, codecs, idle_timeout) = (session.envelope, session.plan.codecs, session.timeouts.silence);
+    let (envelope, codecs, idle_timeout) = (session.envelope, session.plan.codecs, session.shard_timeout());
     let streams = streams
         .map(|(shard, connection)| ShardStream::open(connection, shard, envelope, codecs, idle_timeout));
-    let streams = try_join_all(streams).await?;
+    let mut streams = try_join_all(streams).await?;
+    streams.iter_mut().for_each(|stream| stream.outbound.stamps = Arc::clone(&session.stamps));
     Ok((connections, streams))
 }
 
-fn encode(buffer: &mut AlignedVec<16>, envelope: Envelope, body: Body) -> Result<(), ClientError> {
-    envelope.header(body).encode(buffer).map_err(|e| ClientError::protocol("this process", e))
+fn encode(buffer: &mut AlignedVec<16>, header: &Header) -> Result<(), ClientError> {
+    header.encode(buffer).map_err(|e| ClientError::protocol("this process", e))
 }
 
 impl ShardRequests {
@@ -255,7 +258,7 @@ impl ShardRequests {
         payload: Vec<Bytes>,
     ) -> impl Future<Output = Result<(), ClientError>> {
         self.sender.meter_as_payload(body.row_bytes());
-        let encoded = encode(&mut self.buffer, envelope, body);
+        let encoded = encode(&mut self.buffer, &self.stamps.header(envelope, body));
         async move {
             encoded?;
             self.sender.send(&self.buffer, payload).await.map_err(|e| ClientError::lost(self.shard, e))

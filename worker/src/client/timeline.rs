@@ -3,6 +3,7 @@
 //! All time outside the client counts as compute time. So does the time of a background exchange, until the
 //! worker starts waiting for it.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -12,9 +13,11 @@ use windlass_common::records::StepTimeOverruns;
 use windlass_common::wire::{Activity, Profile, ProfileSource, Span};
 use windlass_process::unix_us;
 
+use super::stamps::Stamps;
+
 /// Records a worker's profiling spans, which its heartbeats report.
 #[derive(Debug)]
-pub struct Timeline(Mutex<TimelineState>);
+pub struct Timeline(Mutex<TimelineState>, Arc<Stamps>);
 
 /// The spans recorded so far and the worker's current activity, behind the lock of `Timeline`.
 #[derive(Debug)]
@@ -55,18 +58,26 @@ pub(super) struct CompletedExchange {
 }
 
 impl Timeline {
-    pub(super) fn new(worker: WorkerId, has_rounds: bool) -> Self {
+    pub(super) fn new(worker: WorkerId, has_rounds: bool, stamps: Arc<Stamps>) -> Self {
         let recorder = ProfileRecorder::new(ProfileSource::Worker(worker), has_rounds);
         let (step, cursor, encode_time, overruns) = Default::default();
-        Self(Mutex::new(TimelineState {
-            recorder,
-            worker,
-            step,
-            cursor,
-            encode_time,
-            thread: ThreadState::Computing,
-            overruns,
-        }))
+        Self(
+            Mutex::new(TimelineState {
+                recorder,
+                worker,
+                step,
+                cursor,
+                encode_time,
+                thread: ThreadState::Computing,
+                overruns,
+            }),
+            stamps,
+        )
+    }
+
+    /// The worker's place on the clock of a simulated run.
+    pub fn stamps(&self) -> &Stamps {
+        &self.1
     }
 
     /// Records that the next exchange runs in the background while the worker computes.
@@ -193,7 +204,8 @@ mod tests {
     /// Formats the spans of a worker whose first parameters arrive from 8 to 10 ms. Its push starts at 50 ms
     /// and is held from 60 to 90 ms, and the next parameters are complete at 100 ms.
     fn spans(before_push: impl Fn(&Timeline), waits_from: u64) -> String {
-        let (timeline, zero, ms) = (Timeline::new(WorkerId(1), false), Instant::now(), Duration::from_millis);
+        let (timeline, zero, ms) =
+            (Timeline::new(WorkerId(1), false, Arc::default()), Instant::now(), Duration::from_millis);
         timeline.begin_exchange(zero);
         timeline.end_exchange(
             zero + ms(10),

@@ -5,6 +5,9 @@ use std::time::Duration;
 /// How long a coordinator or shard may stay silent before it is considered unresponsive. A peer that needs
 /// the client to wait longer sends a message every two seconds.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The shard of a simulated run does not see a request before its turn. The coordinator in the same process still has the
+/// usual timeout.
+pub(super) const SIMULATED_SHARD_TIMEOUT: Duration = Duration::from_secs(7 * 86_400);
 /// How long an observer waits for a status update before it considers the coordinator unresponsive. The
 /// coordinator normally sends five updates per second.
 pub const STATUS_TIMEOUT: Duration = Duration::from_secs(10);

@@ -48,6 +48,13 @@ impl RunRecord {
         // What simulated clients and sites log is about their own models.
         let has_one_model = self.plan.training.share.is_some() && self.plan.study.is_none();
         let mut calls = match &self.printed {
+            Some((_, lines)) if self.plan.is_simulated() => {
+                let end_us = self
+                    .summary
+                    .as_ref()
+                    .map(|it| it.last_step_us.max(history.script.finished_us.unwrap_or(0)));
+                lines.state.simulated_lines(history, self.plan.cluster.workers.into(), end_us)
+            }
             Some((_, lines)) => Vec::from_iter(lines.state.lines().filter(|line| counts(line)).cloned()),
             None if has_one_model && self.evaluations.is_empty() => history.calls.pooled(counts),
             None => return,

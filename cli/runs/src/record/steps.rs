@@ -111,6 +111,26 @@ impl History {
         self.steps.examples.max(self.totals().examples)
     }
 
+    /// When rank 0 had completed this many steps or rounds, and the workers had then trained on `local_examples` in total.
+    pub(super) fn time_after(&self, step: u64, local_examples: u64) -> Option<u64> {
+        let marks = &self.steps.of_rank_0;
+        let count = marks.partition_point(|mark| mark.step <= step);
+        let (from_us, from_examples) = match marks[..count].last() {
+            Some(mark) => (mark.at_us, mark.trained.examples),
+            None if step == 0 => (self.clock.started_us().filter(|_| local_examples > 0)?, 0),
+            // A long run's log retains only its latest pushes.
+            None => {
+                let (first, start_us) = (marks.first()?, self.clock.started_us()?);
+                let fraction = step as f64 / first.step as f64;
+                return Some(start_us + (fraction * first.at_us.saturating_sub(start_us) as f64) as u64);
+            }
+        };
+        let Some(next) = marks.get(count) else { return Some(from_us) };
+        let fraction =
+            local_examples as f64 / next.trained.examples.saturating_sub(from_examples).max(1) as f64;
+        Some(from_us + (fraction.min(1.0) * next.at_us.saturating_sub(from_us) as f64) as u64)
+    }
+
     /// The model after this many steps of rank 0 or, if that is not known, at this time.
     pub(super) fn trained_at(
         &self,

@@ -1,6 +1,7 @@
 //! Makes a comparison report from run directories, for `compare` and `report` alike.
 
 mod datasets;
+mod estimate;
 mod learning;
 mod result;
 pub mod settings;
@@ -25,6 +26,8 @@ use crate::evaluation::warnings::{majority_fraction, unreported_metric};
 use crate::record::RunRecord;
 use crate::run_dir::{INITIAL_FILE, is_script_plan, script_name};
 use datasets::Datasets;
+
+pub use estimate::describe_estimate;
 
 /// The settings that describe emulated conditions.
 const EMULATED: [&str; 8] = [
@@ -158,8 +161,9 @@ impl RunRecord {
 /// Evaluates what is left to evaluate, and assembles the report.
 ///
 /// # Errors
-/// If `input.data` is not the data of any run, or a required metric is missing.
+/// If `input.data` is not the data of any run, a required metric is missing, or only some runs are simulated.
 pub fn assemble(mut input: ReportInput) -> Outcome<Comparison> {
+    estimate::check_same_clock(input.rows.iter().flat_map(Row::records))?;
     let mut datasets = Datasets::new(input.data.take());
     let mut comparison = describe(&input, &mut datasets);
     RunRecord::agree_on_percent(records_mut(&mut input.rows).collect());
@@ -276,7 +280,8 @@ fn describe(input: &ReportInput, datasets: &mut Datasets) -> Comparison {
         partition: if has_partition { plan.clients.partition.to_string() } else { String::new() },
         clients: plan.clients.count.into(),
         workers: plan.cluster.workers.into(),
-        servers: plan.cluster.servers.into(),
+        servers: plan.described_servers().into(),
+        estimate: describe_estimate(records().map(|record| &record.plan)),
         metric: plan.ranking_metric(),
         target: input.target,
         budget_passes: budget_examples
@@ -332,8 +337,9 @@ fn mode_result(row: &Row) -> ModeResult {
         batch_size: sizes.map(|(batch, _)| batch),
         effective_batch_size: sizes.map(|(_, effective)| effective),
         workers: plan.map_or(0, |plan| plan.cluster.workers.into()),
-        servers: plan.map_or(0, |plan| plan.cluster.servers.into()),
+        servers: plan.map_or(0, |plan| plan.described_servers().into()),
         cores: ended
+            .filter(|(record, _)| !record.plan.is_simulated())
             .and_then(|(_, summary)| summary.launcher.machine.as_ref())
             .map(|machine| machine.cores.into()),
         settings: ended.map(|(record, _)| record.settings()).unwrap_or_default(),

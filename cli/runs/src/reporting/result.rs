@@ -57,6 +57,7 @@ impl RunRecord {
             staleness_mean: summary.staleness_mean.unwrap_or(f64::NAN),
             staleness_p95: summary.staleness_p95.map_or(f64::NAN, |staleness| staleness as f64),
             idle_share: summary.idle_share.iter().map(|idle| idle.unwrap_or(f64::NAN)).collect(),
+            time_factors: summary.simulated.clone().unwrap_or_default().time_factors,
             pushes_late: summary.pushes_late,
             examples_late: summary.examples_wasted,
             client_contributions: self.contributions(summary),

@@ -9,7 +9,7 @@ use windlass_common::plan::{
     AggregationRule, CUSTOM_MODEL, Cadence, Checkpoints, ClientWeighting, Clients, Cluster, Codecs, Data,
     EVALUATE_AT_ENDS, Fedavg, HashedSchema, Heterogeneity, Hosting, JOIN_TIMEOUT_S, KEEP_ALL, LEASE_S,
     LocalWork, LogRetention, Membership, Mode, Model, Partition, Plan, REJOIN_TIMEOUT_S, RatingSchema,
-    STALL_TIMEOUT_S, Sampler, StalenessScaling, StragglerWork, Study, SyncInterval, Training,
+    STALL_TIMEOUT_S, Sampler, Simulation, StalenessScaling, StragglerWork, Study, SyncInterval, Training,
 };
 use windlass_common::records::{InitialModel, Machine, Summary};
 use windlass_common::schedule::{Schedule, ScheduleShape};
@@ -114,7 +114,7 @@ pub fn of_run(plan: &Plan, summary: &Summary, initial: Option<&InitialModel>) ->
     list.model(model, summary);
     list.of(SettingKind::Data).data(plan, data, clients);
     list.of(SettingKind::Cluster).cluster(plan, summary);
-    if plan.uses_shared_memory() {
+    if plan.uses_shared_memory() && !plan.is_simulated() {
         list.add("shared memory", "on");
     }
     list.emulation(heterogeneity);
@@ -404,7 +404,11 @@ impl List {
     }
 
     fn cluster(&mut self, plan: &Plan, summary: &Summary) {
-        let cluster = &plan.cluster;
+        let mut described = plan.clone();
+        if let Some(Simulation { servers, shards_per_server }) = plan.heterogeneity.simulation {
+            (described.cluster.servers, described.cluster.shards_per_server) = (servers, shards_per_server);
+        }
+        let (plan, cluster) = (&described, &described.cluster);
         self.add("workers", cluster.workers);
         self.add(if cluster.dedicated { "server-nodes" } else { "servers" }, cluster.shard_servers());
         self.add_unless("shards-per-server", cluster.shards_per_server, plan.default_shards_per_server());
@@ -434,7 +438,9 @@ impl List {
             link_rate,
             link_latency,
             server_link_rate,
+            simulation,
         } = emulation;
+        self.add_some("simulate", simulation.map(|_| "on"));
         self.add_some("step-time", step_time);
         if slow_workers > 0 {
             self.add("slow-workers", slow_workers);

@@ -39,6 +39,9 @@ pub struct ScriptPosition {
     /// The examples of its local steps since then.
     #[serde(default)]
     pub local_examples: u64,
+    /// In a simulated run, the time in its log of the script's latest milestone.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub milestone_us: Option<u64>,
 }
 
 impl PrintedLine {

@@ -4,7 +4,6 @@ mod baselines;
 mod conditions;
 mod countdown;
 pub(super) mod experiment;
-mod independence;
 mod missing_metric;
 mod rows;
 mod runner;
@@ -22,6 +21,8 @@ use windlass_hosts::Cluster;
 use windlass_process::{Failure, Outcome};
 use windlass_runs::reporting::{self, ReportInput, Row};
 
+use super::independence::{self, Independence};
+use super::step_time::Measurement;
 use crate::args::{CompareFlags, Given};
 use crate::launcher::signals::Interrupts;
 use countdown::Countdown;
@@ -37,8 +38,13 @@ pub(super) async fn run(flags: CompareFlags, given: Given, cluster: Option<Arc<C
     cluster.iter().try_for_each(|cluster| setup.place_on(cluster))?;
     let _lock = setup.lock()?;
     setup.collection().check()?;
-    independence::check_start(&setup)?;
-    let (input, directories) = run_all(&setup, interrupts).await?;
+    independence::check_start(&setup.out)?;
+    let mut independence = Independence::new(&setup.out, setup.groups[0].conditions.workload.command());
+    if let Some(Measurement { step_time, record }) = setup.measure_step_time(interrupts).await? {
+        independence.add(&record);
+        setup.set_step_time(step_time);
+    }
+    let (input, directories) = run_all(&setup, independence, interrupts).await?;
     let comparison = interrupts.run_blocking(move || reporting::assemble(input)).await?;
     crate::ui::report::write(&comparison, &setup.out)?;
     directories.iter().try_for_each(|directory| set_state(directory, State::Reported))?;
@@ -54,10 +60,14 @@ pub(super) async fn run(flags: CompareFlags, given: Given, cluster: Option<Arc<C
 }
 
 /// Returns what the report needs, and the directories of all runs of a script.
-async fn run_all(setup: &Setup, interrupts: &mut Interrupts) -> Outcome<(ReportInput, Vec<PathBuf>)> {
+async fn run_all(
+    setup: &Setup,
+    independence: Independence,
+    interrupts: &mut Interrupts,
+) -> Outcome<(ReportInput, Vec<PathBuf>)> {
     let trial_length = setup.trial_epochs(&setup.groups[0]) / setup.groups[0].epochs();
     let countdown = Countdown::new(rows::count(setup)?, tuning::expected_trials(setup), trial_length);
-    let (mut runner, mut tuner) = (Runner::new(setup, countdown, interrupts), Tuner::default());
+    let (mut runner, mut tuner) = (Runner::new(setup, countdown, independence, interrupts), Tuner::default());
     let planned = rows::plan(setup, tuner.tune(&mut runner).await?)?;
     let mut rows = rows::run(planned, &mut runner).await?;
     let pooled = rows.pop_if(|row| row.is_baseline && !setup.is_script());

@@ -12,9 +12,9 @@ use windlass_runs::reporting::Run;
 
 use super::countdown::{Countdown, Kind};
 use super::experiment::{Experiment, ExperimentResult, Sources, discard_if_edited, ends_series};
-use super::independence::Independence;
 use super::missing_metric;
 use super::setup::Setup;
+use crate::commands::independence::Independence;
 use crate::launcher::signals::Interrupts;
 use crate::ui::format::time;
 
@@ -33,14 +33,19 @@ pub(super) struct Runner<'a> {
 }
 
 impl<'a> Runner<'a> {
-    pub(super) fn new(setup: &'a Setup, countdown: Countdown, interrupts: &'a mut Interrupts) -> Self {
+    pub(super) fn new(
+        setup: &'a Setup,
+        countdown: Countdown,
+        independence: Independence,
+        interrupts: &'a mut Interrupts,
+    ) -> Self {
         remark(&countdown.announcement());
         Self {
             setup,
             interrupts,
             countdown,
             first_failure: None,
-            independence: Independence::default(),
+            independence,
             has_seen_metric: false,
             sources: Sources::default(),
             directories: Vec::new(),
@@ -53,7 +58,7 @@ impl<'a> Runner<'a> {
     /// On an interruption, if the flags keep the first run from starting, if the script reports no metric, or if
     /// the run cannot be compared with the others.
     pub(super) async fn run(&mut self, experiment: &Experiment, kind: Kind, label: &str) -> Outcome<Run> {
-        let (began, mut leftovers) = (Instant::now(), self.independence.leftovers(self.setup));
+        let (began, mut leftovers) = (Instant::now(), self.independence.leftovers());
         let result = tokio::select! {
             result = experiment.run(self.interrupts) => result,
             never = leftovers.watch() => match never {},
@@ -71,7 +76,7 @@ impl<'a> Runner<'a> {
                 let (seed, mut status) =
                     (experiment.config.settings.optimization.seed, experiment.status_after(&failure));
                 if let (Exit::Run, RunStatus::Failed { reason }) = (failure.exit, &mut status) {
-                    self.independence.explain(self.setup, reason);
+                    self.independence.explain(reason);
                 }
                 let outcome = describe(
                     &RunResult { outcome: status.clone(), ..RunResult::default() },
@@ -103,7 +108,7 @@ impl<'a> Runner<'a> {
         let target = self.setup.flags.target.filter(|_| is_whole && metric == self.setup.metric);
         let outcome = describe(&record.result(target, None), &metric, target);
         remark(&self.countdown.count(kind, took, &format!("{label}: {outcome}{cached}")));
-        self.independence.check(self.setup, &record, (!ended.is_cached).then_some(leftovers))?;
+        self.independence.check(&record, (!ended.is_cached).then_some(leftovers))?;
         Ok(Run::Recorded(Box::new(record)))
     }
 
@@ -115,7 +120,7 @@ impl<'a> Runner<'a> {
         if record.initial_model().is_none()
             && let RunStatus::Failed { reason } = &mut record.status
         {
-            self.independence.explain(self.setup, reason);
+            self.independence.explain(reason);
         }
         if record.status == RunStatus::Completed && self.setup.is_script() {
             match missing_metric::check(&record, self.setup) {

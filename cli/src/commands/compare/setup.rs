@@ -6,8 +6,10 @@ use std::sync::Arc;
 
 use windlass_common::exit::Exit;
 use windlass_common::metric::Metric;
+use windlass_common::plan::StepTime;
 use windlass_hosts::Cluster;
 use windlass_process::{Failure, OrExit, Outcome};
+use windlass_report::Outcome as RunStatus;
 use windlass_report::Sweep;
 use windlass_runs::record::MetricChoice;
 use windlass_runs::reporting::SINGLE_WORKER;
@@ -17,10 +19,14 @@ use windlass_runs::run_dir::{self, BASELINES, RUNS, script_name};
 use super::conditions::Conditions;
 use super::experiment::Experiment;
 use crate::args::{CompareFlags, Flag, Given, ModeSpec};
+use crate::commands::step_time::Measurement;
 use crate::config::built_in_name;
 use crate::launcher::check_target_range;
+use crate::launcher::signals::Interrupts;
 
 const LOCK_FILE: &str = ".lock";
+/// The directory of the run that measures the step time.
+const MEASUREMENT: &str = "step-time";
 
 /// The checked settings of a comparison.
 pub(super) struct Setup {
@@ -153,6 +159,45 @@ impl Setup {
         }
         self.cluster = Some(Arc::clone(cluster));
         Ok(())
+    }
+
+    /// Measures the step time of a simulated comparison, unless every row has one.
+    ///
+    /// # Errors
+    /// If the measurement fails, or on an interruption.
+    pub(super) async fn measure_step_time(
+        &self,
+        interrupts: &mut Interrupts,
+    ) -> Outcome<Option<Measurement>> {
+        for candidate in &self.candidates {
+            let lr = candidate.conditions.untuned_lr(candidate.mode)?;
+            let mut experiment = self.experiment(candidate, lr, self.seeds()[0])?;
+            if !experiment.config.lacks_step_time() {
+                continue;
+            }
+            Measurement::announce();
+            (experiment.config, experiment.directory) =
+                (experiment.config.for_measurement(), self.out.join(MEASUREMENT));
+            let ended = experiment.run(interrupts).await?;
+            let failure = if let RunStatus::Failed { reason } | RunStatus::Diverged { reason } = ended.status
+            {
+                Some(reason)
+            } else {
+                None
+            };
+            let measurement = Measurement::read(&ended.directory, failure)?;
+            std::fs::remove_dir_all(&ended.directory)
+                .or_fail(Exit::System, format!("could not remove {}", ended.directory.display()))?;
+            return Ok(Some(measurement));
+        }
+        Ok(None)
+    }
+
+    /// Gives every row without a step time this one.
+    pub(super) fn set_step_time(&mut self, step_time: StepTime) {
+        let of_groups = self.groups.iter_mut().map(|group| &mut group.conditions);
+        let all = of_groups.chain(self.candidates.iter_mut().map(|candidate| &mut candidate.conditions));
+        all.for_each(|conditions| conditions.set_default_step_time(step_time));
     }
 
     pub(super) fn seeds(&self) -> Vec<u64> {

@@ -195,7 +195,8 @@ const TRAINING_FLAGS: [(&str, &str, &str); 66] = [
     ("dp-noise", "2", "--scale none --dp-clip 1 --dp-noise 1"),
     ("dp-delta", "1e-6", "--scale none --dp-noise 1 --dp-clip 1"),
 ];
-const EMULATION_FLAGS: [(&str, &str, &str); 7] = [
+const EMULATION_FLAGS: [(&str, &str, &str); 8] = [
+    ("simulate", "", "--step-time const:5ms"),
     ("step-time", "const:5ms", ""),
     ("slow-workers", "1", "--step-time const:5ms"),
     ("slow-factor", "2", "--step-time const:5ms --slow-workers 1"),

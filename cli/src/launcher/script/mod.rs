@@ -432,8 +432,8 @@ pub(crate) async fn inspect(
     draft: &Plan,
     directory: &Path,
     options: ScriptOptions,
+    interrupts: &mut Interrupts,
 ) -> Outcome<Declared> {
-    let interrupts = &mut Interrupts::listen()?;
     let mut workers =
         ScriptWorkers::new(command, draft, directory, ScriptOptions { is_inspected: true, ..options })?;
     let declared = workers.declare(interrupts).await?;

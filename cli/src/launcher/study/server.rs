@@ -115,7 +115,7 @@ fn note_unfinished_run(run: &RunFlags) {
 impl Server {
     /// Makes a run the current one, and opens the study's ports.
     pub(super) fn listen(study: StudyDirectory, run: &str, flags: &ServeFlags, plan: &Plan) -> Outcome<Self> {
-        memory_check::check(plan, None, 1, 0)?;
+        memory_check::check(plan, (None, 0), 1, 0)?;
         let address = flags.address.clone().unwrap_or_default();
         let listen = flags
             .listen

@@ -38,6 +38,7 @@ impl FinalCheckpoint {
             || !monitor.is_training()
             || plan.is_process_group()
             || plan.clients.driven_by_app
+            || plan.heterogeneity.simulation.is_some()
         {
             return false;
         }

@@ -121,6 +121,7 @@ fn invalid_flags_have_descriptive_errors() {
 #[test]
 fn settings_round_trip_through_toml() {
     let full = Heterogeneity {
+        simulation: None,
         step_time: Some(StepTime::Lognormal { mean_us: 20_000, sigma: 0.5 }),
         slow_workers: 1,
         slow_factor: 2.5,

@@ -42,6 +42,11 @@ pub struct SparsePayload {
 }
 
 impl SparsePayload {
+    /// The parts of the payload that are sent.
+    pub fn chunks(&self) -> &[Bytes] {
+        &self.chunks
+    }
+
     /// Appends `bytes`, omitting the `gaps`, which must be in order. Short gaps are sent anyway, as are all
     /// further gaps once the limit on runs is reached.
     pub fn push(&mut self, bytes: &Bytes, gaps: impl IntoIterator<Item = Range<usize>>) {

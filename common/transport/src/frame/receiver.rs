@@ -60,6 +60,8 @@ pub struct FrameReceiver {
     deliver_at: Option<Instant>,
     /// Whether payloads count toward the connection's statistics.
     is_metered: bool,
+    /// The payload bytes that have been read, without those that the peer has omitted.
+    payload_bytes_read: u64,
     /// Set during a payload read, so that later reads fail if that read fails or is canceled.
     interrupted: bool,
 }
@@ -81,6 +83,7 @@ impl FrameReceiver {
             runs: Vec::new(),
             deliver_at: None,
             is_metered: true,
+            payload_bytes_read: 0,
             interrupted: false,
         }
     }
@@ -103,6 +106,11 @@ impl FrameReceiver {
         if self.is_metered {
             self.counters.payload_received.fetch_add(bytes as u64, Ordering::Relaxed);
         }
+    }
+
+    /// The payload bytes that this stream has delivered so far, without those that the peer has omitted.
+    pub fn payload_bytes_read(&self) -> u64 {
+        self.payload_bytes_read
     }
 
     /// Reads the next frame's header into `buffer`, replacing its contents, and returns the header. Returns
@@ -388,6 +396,7 @@ impl FrameReceiver {
 
     /// Counts bytes of a payload that have been read.
     async fn record_payload_read(&mut self, bytes: usize) {
+        self.payload_bytes_read += bytes as u64;
         self.counters.payload_arrived.fetch_add(bytes as u64, Ordering::Relaxed);
         if self.format != PayloadFormat::Dense {
             self.run[0] -= bytes as u64;

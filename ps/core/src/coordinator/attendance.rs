@@ -101,7 +101,9 @@ impl Coordinator {
     /// Whether the run is training in a mode in which a pull does not wait for the next push of every worker.
     fn could_train_without_a_worker(&self) -> bool {
         let release_rule = rules::mode_rules(&self.plan).1;
+        // The clock of a simulated run waits for every worker by itself.
         self.phase == Phase::Training
+            && !self.plan.is_simulated()
             && matches!(release_rule, ReleaseRule::Immediate | ReleaseRule::SlowestClock { .. })
     }
 }

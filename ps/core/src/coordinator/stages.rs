@@ -91,6 +91,10 @@ impl Coordinator {
             }
             // The shell has logged it, and no decision depends on it.
             ControlRequest::Reached(_) => self.send_answer(id, request, Ok(ControlResponse::Recorded), out),
+            ControlRequest::HasReplyArrived => {
+                let reason = "only a simulated run has a clock to ask".into();
+                self.send_answer(id, request, Err(Reject::InvalidCall { reason }), out);
+            }
             ControlRequest::DefineModel(variables) => self.define_model((id, request), variables, out),
             ControlRequest::Barrier { stage, .. } if stage > self.stages.stage => {
                 let current = self.stages.stage.training();

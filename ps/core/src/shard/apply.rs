@@ -65,7 +65,7 @@ impl<B: PushedGradient> Shard<B> {
         }
         self.apply_pushed_rows(members.values(), |table_rate| table_rate.unwrap_or(learning_rate));
         self.counters.examples.0 += members.values().map(|h| h.push.work).sum::<u64>();
-        self.counters.updated_at = now;
+        self.counters.updated_at = self.recorded_time(now);
         self.open_step = self.open_step.next();
         self.tasks.clear();
         self.unannounced_tasks.clear();
@@ -188,6 +188,15 @@ impl<B: PushedGradient> Shard<B> {
         self.settle(now, held, Outcome::Applied { version, staleness }, clock, out);
     }
 
+    /// Sets the time that records and versions get from now on, instead of the time of their event.
+    pub fn set_simulated_time(&mut self, time: Time) {
+        self.simulated_time = Some(time);
+    }
+
+    pub(super) fn recorded_time(&self, now: Time) -> Time {
+        self.simulated_time.unwrap_or(now)
+    }
+
     /// Records the outcome of a push, and only then notifies the worker.
     pub(super) fn settle(
         &mut self,
@@ -202,7 +211,7 @@ impl<B: PushedGradient> Shard<B> {
         self.counters.pushes += 1;
         let record = SettledPushRecord {
             number: self.counters.pushes,
-            at_us: now.0,
+            at_us: self.recorded_time(now).0,
             membership: held.membership,
             worker,
             incarnation: held.incarnation,

@@ -120,7 +120,7 @@ impl<B: PushedGradient> Shard<B> {
     ) -> SettledPushRecord {
         SettledPushRecord {
             number,
-            at_us: now.0,
+            at_us: self.recorded_time(now).0,
             membership: self.ledger.membership(),
             worker,
             incarnation: self.ledger.incarnation(worker).unwrap_or_default(),

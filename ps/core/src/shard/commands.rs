@@ -199,7 +199,7 @@ impl<B: PushedGradient> Shard<B> {
             self.counters.pushes += 1;
             let record = SettledPushRecord {
                 number: self.counters.pushes,
-                at_us: now.0,
+                at_us: self.recorded_time(now).0,
                 membership: self.ledger.membership(),
                 worker,
                 incarnation,

@@ -168,6 +168,8 @@ pub struct Shard<B> {
     worker_nodes: Arc<[u32]>,
     /// The last time that keep-alives were sent to workers blocked in collective calls.
     last_keep_alive_at: Time,
+    /// The time that records and versions get in a simulated run. Timeouts stay on the real clock.
+    simulated_time: Option<Time>,
     /// The record of the parameters that a worker last published, with pending uploads and fetches.
     publications: Publications,
     /// The state of an averaging run. `None` if workers push their updates to the servers instead.
@@ -321,6 +323,7 @@ impl<B: PushedGradient> Shard<B> {
             groups: BTreeMap::new(),
             worker_nodes: plan.summed_nodes().unwrap_or_default().into(),
             last_keep_alive_at: Time(0),
+            simulated_time: None,
             publications: Publications::default(),
             averaging: None,
             exiting_workers: BTreeSet::new(),

@@ -137,7 +137,11 @@ impl<B: PushedGradient> Shard<B> {
         self.store.assign(slices, Version(counts.steps.0));
         self.publications.last = publication;
         self.open_step = counts.steps;
-        self.counters = UpdateCounters { examples: counts.examples, pushes: counts.records, updated_at: now };
+        self.counters = UpdateCounters {
+            examples: counts.examples,
+            pushes: counts.records,
+            updated_at: self.recorded_time(now),
+        };
         if let Some(state) = state {
             self.publications.state = state;
             self.set_restart_point(out);

@@ -164,7 +164,7 @@ impl<B: PushedGradient> Shard<B> {
 
     fn finish_immediate_update(&mut self, now: Time, held: &HeldPush<B>, out: &mut Vec<Effect>) {
         self.counters.examples.0 += held.push.work;
-        self.counters.updated_at = now;
+        self.counters.updated_at = self.recorded_time(now);
         self.settle_applied(now, held, held.push.step.next(), out);
         self.after_apply(now, out);
     }

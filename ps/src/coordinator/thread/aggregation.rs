@@ -49,10 +49,11 @@ impl CoordinatorThread {
         let thread =
             self.aggregator.thread.as_ref().expect("the server starts only with its plan's aggregator");
         thread.submit(round, Box::new(done));
+        self.aggregator.is_busy = true;
     }
 
     pub(super) fn on_aggregated(&mut self, result: Result<Aggregated, String>, state: Bytes) {
-        self.aggregator.proposed_state = Some(state);
+        (self.aggregator.proposed_state, self.aggregator.is_busy) = (Some(state), false);
         self.aggregator.is_applying = matches!(result, Ok(Aggregated::Apply { .. }));
         self.handle_event(Event::Aggregated { lineage: self.core.lineage(), result });
         self.aggregator.is_applying = false;

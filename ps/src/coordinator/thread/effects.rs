@@ -34,7 +34,7 @@ impl CoordinatorThread {
                 let metrics = metrics.into_iter().collect();
                 self.log_event(LoggedEvent::Metrics { worker, step, local_examples, metrics });
                 if self.plan.study.is_none() {
-                    self.traffic.request();
+                    self.request_traffic_reading();
                 }
             }
             Effect::UpdateRejected { worker, client, step, reason: why } => {
@@ -45,14 +45,17 @@ impl CoordinatorThread {
             Effect::SiteValidation { worker, validation } => {
                 self.log_event(LoggedEvent::Validation { worker, validation });
                 if self.plan.study.is_none() {
-                    self.traffic.request();
+                    self.request_traffic_reading();
                 }
             }
             Effect::ValidationSummary { mean, sites, has_quorum } => {
                 self.log_event(LoggedEvent::Validated { sites, has_quorum, mean })
             }
             Effect::Readiness(readiness) => self.report_to_study(StudyReport::Readiness(readiness)),
-            Effect::Started => self.log_event(LoggedEvent::Started),
+            Effect::Started => {
+                self.gate.iter_mut().for_each(|gate| gate.catch_up(clock::now()));
+                self.log_event(LoggedEvent::Started);
+            }
             Effect::MembersChanged { membership, members, moved } => {
                 // The decision must be durable before the shards learn of it. Their commands follow this
                 // effect.

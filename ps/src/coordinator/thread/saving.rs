@@ -33,7 +33,7 @@ impl CoordinatorThread {
         let (files, shards): (Vec<_>, Vec<_>) = parts.into_iter().map(|p| (p.file, p.state)).unzip();
         let first = shards.first().cloned().unwrap_or_default();
         let TalliesAtCut { decided, mut settled } = std::mem::take(&mut self.at_cut);
-        self.tally.measured.add_meter(&self.meters.total());
+        self.tally.measured.add_meter(&self.meter());
         settled.measured = self.tally.measured.clone();
         let tally = serde_json::to_value(settled.with_decisions_of(&decided)).unwrap_or_default();
         let rounds = state.rounds;
@@ -88,9 +88,9 @@ impl CoordinatorThread {
     }
 
     pub(super) fn write_summary(&self, stop: &StopReason) -> std::io::Result<()> {
-        let reports: Vec<_> = self.core.worker_reports().collect();
+        let (reports, simulated) = self.worker_reports();
         let mut summary = self.tally.summary(&self.plan, self.run, stop, &self.core.status(), &reports);
-        summary.privacy = self.privacy_spent();
+        (summary.privacy, summary.simulated) = (self.privacy_spent(), simulated);
         super::telemetry::log_summary(&summary);
         self.directory.write_summary(&summary)
     }

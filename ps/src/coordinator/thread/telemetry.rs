@@ -42,7 +42,7 @@ impl CoordinatorThread {
         if let Some(profiles) = self.profiles.take_due(Instant::now()) {
             self.broadcast(&Body::Profiles(profiles), |session| session.wants_profiles);
         }
-        if self.curve.is_due(clock::now()) {
+        if self.gate.is_none() && self.curve.is_due(clock::now()) {
             self.log_curve_point();
         }
     }
@@ -111,9 +111,9 @@ impl CoordinatorThread {
         status
     }
 
-    fn log_curve_point(&mut self) {
+    pub(super) fn log_curve_point(&mut self) {
         let status = self.status();
-        let point = self.curve.take_point(clock::now(), &self.plan, &status);
+        let point = self.curve.take_point(self.log_time(), &self.plan, &status);
         if self.last_progress.is_none_or(|last| last.elapsed() >= PROGRESS_INTERVAL) {
             self.last_progress = Some(Instant::now());
             let position = match (status.rounds_target, status.examples_target.0) {

@@ -95,7 +95,11 @@ class Trainer(Rank):
         self._steps.before_backward()
         if not (self._has_run_backward or self._step_count):
             self._before_first_backward()
-        run_backward()
+        self.link.client.set_in_backward(True)
+        try:
+            run_backward()
+        finally:
+            self.link.client.set_in_backward(False)
         self._step_rows, self._input_rows = self._step_rows + self._input_rows, 0
         waits.end(waits.last_future)
         self._has_run_backward = True

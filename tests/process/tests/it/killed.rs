@@ -93,7 +93,7 @@ fn a_run_outlives_its_terminal_if_it_was_started_so() {
         let (windlass, data) = (program("windlass"), mnist());
         let command = format!(
             "{} train --data {} --run-dir {} --mode async --model softmax --servers 1 --workers 1 --epochs 0.3 \
-             --link-rate 50mbit",
+             --step-time const:10ms",
             text(&windlass),
             text(&data),
             text(&run)

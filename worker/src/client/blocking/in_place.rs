@@ -55,13 +55,14 @@ impl InPlaceReduce {
         }
     }
 
-    /// Supplies the next tensors, which are exchanged in the background.
+    /// Supplies the next tensors, which are exchanged in the background. A simulated run only computes that overlap.
     ///
     /// # Errors
     /// If the client can no longer be used. Errors of the exchange are returned by [`finish`](Self::finish).
     pub fn send(&mut self, client: &mut BlockingClient, pieces: Vec<Piece>) -> Result<(), ClientError> {
         self.supply_all(pieces);
-        if let ReduceState::Running(_) = self.state {
+        client.timeline.stamps().mark_streamed();
+        if client.plan.is_simulated() || matches!(self.state, ReduceState::Running(_)) {
             return Ok(());
         }
         let (done, result) = oneshot::channel();

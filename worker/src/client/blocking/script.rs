@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use windlass_common::ids::WorkerId;
 use windlass_common::records::Milestone;
 use windlass_common::wire::{self, CallWork, ModelVariable, WorkerReport};
@@ -161,6 +162,22 @@ impl BlockingClient {
     /// The same as for the async version.
     pub fn await_epoch(&mut self, epoch: u64) -> Result<(), ClientError> {
         self.drive_until_interrupted(|client| client.await_epoch(epoch))
+    }
+
+    /// The blocking version of [`Client::pause`](crate::client::Client::pause).
+    ///
+    /// # Errors
+    /// If the client can no longer be used.
+    pub fn pause(&mut self) -> Result<(), ClientError> {
+        self.drive_until_interrupted(|client| client.pause().map(Ok))
+    }
+
+    /// The blocking version of [`Client::has_reply_arrived`](crate::client::Client::has_reply_arrived).
+    ///
+    /// # Errors
+    /// The same as for the async version.
+    pub fn has_reply_arrived(&mut self) -> Result<bool, ClientError> {
+        self.drive_until_interrupted(|client| client.has_reply_arrived())
     }
 
     /// The blocking version of [`Client::report_wait`](crate::client::Client::report_wait).

@@ -3,7 +3,7 @@
 mod checks;
 mod modes;
 
-use windlass_common::plan::{Cadence, Partition, Plan};
+use windlass_common::plan::{Cadence, Partition, Plan, StepTime};
 use windlass_common::schedule::ScheduleShape;
 use windlass_process::{Failure, Outcome};
 use windlass_report::format::{compact_number, with_commas};
@@ -115,6 +115,13 @@ impl Conditions {
         &self.modes
     }
 
+    /// Gives the modes this step time, unless they share one.
+    pub(crate) fn set_default_step_time(&mut self, step_time: StepTime) {
+        if !self.shared.has(Flag::StepTime) {
+            self.shared.set(Flag::StepTime, step_time, |it, time| it.emulation.step_time = Some(time));
+        }
+    }
+
     /// Whether a mode gets its value of this flag from the flags that all modes share.
     pub(crate) fn inherits(&self, mode: ModeSpec, flag: Flag) -> bool {
         let is_own = |flag| self.has_own(mode, flag);
@@ -185,8 +192,9 @@ impl Conditions {
     pub(crate) fn pooled(&self, clients: u32) -> Self {
         let is_federated = self.modes.iter().all(|mode| mode.name.is_federated());
         let optimizer = if is_federated { &[] } else { BASELINE_OPTIMIZER };
-        let mut shared =
-            self.shared.filter(|flag| [SHARED, BASELINE, optimizer, &[Flag::Lr]].concat().contains(&flag));
+        let mut shared = self.shared.filter(|flag| {
+            [SHARED, BASELINE, optimizer, &[Flag::Lr]].concat().contains(&flag) && flag != Flag::Simulate
+        });
         if is_federated && self.shared.has(Flag::LocalLr) {
             set_lr(&mut shared, self.shared.values.federated.local_lr);
         }

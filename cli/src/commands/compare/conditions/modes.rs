@@ -11,7 +11,7 @@ pub(super) const SHARED: &[Flag] = &[
     Flag::Classes, Flag::Validation, Flag::Clients, Flag::Partition, Flag::Categories, Flag::ClientHoldout,
     Flag::FeatureNoise, Flag::Epochs, Flag::Rounds, Flag::EvaluateEvery, Flag::Seed, Flag::Mode, Flag::Variable,
     Flag::Examples, Flag::Metric, Flag::Task, Flag::TestData, Flag::Categorical, Flag::UserColumn, Flag::ItemColumn,
-    Flag::RatingColumn,
+    Flag::RatingColumn, Flag::Simulate,
 ];
 
 pub(super) fn check_modes(modes: &[ModeSpec], own: &[ModeSetting]) -> Outcome<()> {
@@ -50,6 +50,8 @@ pub(super) fn check_varied(flag: Flag, given: &FlagSet) -> Outcome<()> {
             Err(Failure::usage(format!("`--vary` cannot sweep `--{flag}`"))
                 .with_hint(format!("use `--{flag}s`")))
         }
+        Flag::Simulate => Err(Failure::usage("`--vary` cannot sweep `--simulate`")
+            .with_hint("simulated and measured times are never ranked together, so run two comparisons")),
         _ if given.has(flag) => Err(Failure::usage(format!("`--vary` and `--{flag}` set the same flag"))
             .with_hint("use only one of them")),
         _ => Ok(()),

@@ -206,7 +206,7 @@ fn a_standby_on_the_first_server_is_filled_and_saves_the_run() {
 #[test]
 #[ignore = "needs root and iproute2 to create network namespaces"]
 fn a_standby_that_cannot_be_filled_is_named() {
-    let mut cluster = Cluster::new(2, 1, "--mode async --epochs 100 --link-rate 100mbit --replicas 1");
+    let mut cluster = Cluster::new(2, 1, "--mode async --epochs 100 --step-time const:5ms --replicas 1");
     let ended = cluster.server(0, 0, "--advertise 0.0.0.0:7171").end(WITHIN);
     ended.failed(2, &["--advertise 0.0.0.0:7171"]);
     cluster.begin(2, 1, "--advertise 10.78.0.99:7171");

@@ -181,7 +181,7 @@ fn a_round_without_its_quorum_is_abandoned() {
 fn bytes_take_their_time_on_a_slow_link() {
     let _alone = alone();
     let sync = "--mode sync --model softmax --servers 1 --batch-size 32 --epochs 0.1 --evaluate-every 60000";
-    for (workers, rate, bits_per_ms) in [(2, "20mbit", 20_000.0), (1, "100mbit", 100_000.0)] {
+    for (workers, rate, bits_per_ms) in [(2, "20mbit", 20_000.0), (3, "100mbit", 100_000.0)] {
         let run = Run::of(&format!("{sync} --workers {workers} --link-rate {rate}"));
         let between = run.summary.steps as f64 - 1.0;
         let each_way_ms = 31_400.0 * 8.0 / bits_per_ms - 2.0;

@@ -15,8 +15,8 @@ use windlass_report::inheritance_warning;
 use windlass_runs::record::RunRecord;
 use windlass_runs::run_dir::write_whole;
 
-use super::experiment::{State, set_state};
-use super::setup::Setup;
+use super::compare::experiment::{State, set_state};
+use crate::config::RunConfig;
 
 /// The most entries that are examined in each directory tree, which may hold a dataset, and the most files that are named.
 const ENTRIES_MAX: usize = 200_000;
@@ -70,9 +70,12 @@ fn started(record: &RunRecord) -> Option<SystemTime> {
     record.started_us().map(|at_us| UNIX_EPOCH + Duration::from_micros(at_us))
 }
 
-/// The initial weights of a comparison's runs.
+/// The initial weights of a series of runs.
 #[derive(Default)]
 pub(super) struct Independence {
+    /// The output directory of a comparison, and the command of its script.
+    out: PathBuf,
+    command: Vec<String>,
     /// For each seed, the initial weights and the start of its first run.
     first: BTreeMap<u64, (String, SystemTime)>,
     /// The files that some run may have started from, as text.
@@ -80,9 +83,57 @@ pub(super) struct Independence {
 }
 
 impl Independence {
+    pub(super) fn new(out: &Path, command: Vec<String>) -> Self {
+        Self { out: out.to_owned(), command, ..Self::default() }
+    }
+
+    /// The series of a single script that has been started once before, to measure its step time.
+    pub(super) fn after_measurement(config: &RunConfig, measurement: &RunRecord) -> Option<Self> {
+        let mut this =
+            Self::new(&measurement.directory, config.workload.script().map(|_| config.workload.command())?);
+        this.add(measurement);
+        Some(this)
+    }
+
+    /// Remembers the initial weights of a run, if it is the first of its seed.
+    pub(super) fn add(&mut self, record: &RunRecord) {
+        if let Some((model, started)) = record.initial_model().zip(started(record)) {
+            self.first.entry(record.plan.seed).or_insert_with(|| (model.weights.clone(), started));
+        }
+    }
+
+    fn has_other_start(&self, record: &RunRecord) -> bool {
+        // A script that finds a complete checkpoint takes no step at all.
+        let has_skipped =
+            record.summary.as_ref().is_some_and(|summary| summary.steps == 0 && summary.completed);
+        let first = self.first.get(&record.plan.seed);
+        first.is_some_and(|(first, _)| {
+            record.initial_model().map_or(has_skipped, |model| model.weights != *first)
+        })
+    }
+
+    /// Checks the run that has followed the measurement.
+    ///
+    /// # Errors
+    /// If it has continued from the files of that.
+    pub(super) fn check_single(
+        &self,
+        record: &RunRecord,
+        leftovers: Leftovers,
+        config: &RunConfig,
+    ) -> Outcome<()> {
+        let used = names(&leftovers.sources_of(record)).filter(|_| self.has_other_start(record));
+        let Some((used, step_time)) = used.zip(config.settings.emulation.step_time) else { return Ok(()) };
+        Err(Failure::new(
+            Exit::Input,
+            format!("the run has continued from {used}, which the measurement of the step time had left"),
+        )
+        .with_hint(format!("remove those files, and repeat the run with `--step-time {step_time}`")))
+    }
+
     /// Adds the files of earlier runs to the reason why a script has ended before its first step, which they may explain.
-    pub(super) fn explain(&self, setup: &Setup, reason: &mut String) {
-        if let Some(files) = names(&self.changed_files(setup)) {
+    pub(super) fn explain(&self, reason: &mut String) {
+        if let Some(files) = names(&self.changed_files()) {
             *reason += &format!(
                 "; if the script continues from files of earlier runs ({files}), use `{{run}}` or `--collect`"
             );
@@ -90,14 +141,14 @@ impl Independence {
     }
 
     /// The files that have changed since the first run began.
-    fn changed_files(&self, setup: &Setup) -> Vec<PathBuf> {
+    fn changed_files(&self) -> Vec<PathBuf> {
         let since = self.first.values().map(|&(_, since)| since).min();
-        since.map(|since| files_changed_since(setup, since)).unwrap_or_default()
+        since.map(|since| files_changed_since(&self.out, &self.command, since)).unwrap_or_default()
     }
 
     /// Starts to watch which files of earlier runs the next run uses.
-    pub(super) fn leftovers(&self, setup: &Setup) -> Leftovers {
-        let files = self.changed_files(setup);
+    pub(super) fn leftovers(&self) -> Leftovers {
+        let files = self.changed_files();
         for file in &files {
             // Linux records a read only if the file has changed since the previous one.
             let _ = File::open(file)
@@ -110,28 +161,16 @@ impl Independence {
     ///
     /// # Errors
     /// If the run has read a file of an earlier one before its first step. If there were only files that it may have used, it is marked.
-    pub(super) fn check(
-        &mut self,
-        setup: &Setup,
-        record: &RunRecord,
-        leftovers: Option<Leftovers>,
-    ) -> Outcome<()> {
-        let weights = record.initial_model().map(|model| &model.weights);
-        if let Some((weights, started)) = weights.zip(started(record)) {
-            self.first.entry(record.plan.seed).or_insert_with(|| (weights.to_owned(), started));
-        }
-        // A script that finds a complete checkpoint takes no step at all.
-        let has_skipped =
-            record.summary.as_ref().is_some_and(|summary| summary.steps == 0 && summary.completed);
-        if let Some(((first, _), leftovers)) = self.first.get(&record.plan.seed).zip(leftovers)
-            && weights.map_or(has_skipped, |weights| weights != first)
+    pub(super) fn check(&mut self, record: &RunRecord, leftovers: Option<Leftovers>) -> Outcome<()> {
+        self.add(record);
+        if let Some(leftovers) = leftovers.filter(|_| self.has_other_start(record))
             && let Some(files) = names(&leftovers.files)
         {
             record.save_inherited_files(&files)?;
             let files = leftovers.sources_of(record);
             if let Some(used) = names(&files) {
                 set_state(&record.directory, State::Discarded)?;
-                write_whole(&setup.out, USED_FILE, &serde_json::to_string(&files).or_exit(Exit::System)?)?;
+                write_whole(&self.out, USED_FILE, &serde_json::to_string(&files).or_exit(Exit::System)?)?;
                 let message = format!(
                     "a run has started from other weights than the first, and has used {used} of an earlier run"
                 );
@@ -150,8 +189,8 @@ impl Independence {
 
 /// Checks that the files because of which the last comparison has stopped are gone. The first run would start from them, and
 /// no earlier run would reveal that.
-pub(super) fn check_start(setup: &Setup) -> Outcome<()> {
-    let list = setup.out.join(USED_FILE);
+pub(super) fn check_start(out: &Path) -> Outcome<()> {
+    let list = out.join(USED_FILE);
     let mut files: Vec<PathBuf> =
         serde_json::from_slice(&fs::read(&list).unwrap_or_default()).unwrap_or_default();
     files.retain(|file| file.exists());
@@ -169,16 +208,15 @@ fn inheritance_failure(message: String) -> Failure {
 }
 
 /// The files that have changed in the working directory, or in a path among the script's arguments, largest first.
-fn files_changed_since(setup: &Setup, since: SystemTime) -> Vec<PathBuf> {
+fn files_changed_since(out: &Path, command: &[String], since: SystemTime) -> Vec<PathBuf> {
     let identity = |file: Metadata| (file.dev(), file.ino());
     // The output of this command may be redirected to a file.
-    let own = [setup.out.as_path(), Path::new("/dev/stdout"), Path::new("/dev/stderr")];
+    let own = [out, Path::new("/dev/stdout"), Path::new("/dev/stderr")];
     let own = own.map(|path| fs::metadata(path).ok().map(identity));
     let is_of_script = move |entry: &DirEntry| {
         !["__pycache__", ".git"].iter().any(|&name| entry.file_name() == name)
             && !own.contains(&entry.metadata().ok().map(identity))
     };
-    let command = setup.groups[0].conditions.workload.command();
     let named = command.iter().skip(1).filter_map(|word| word.rsplit('=').next());
     let roots =
         named.filter(|word| word.starts_with("..") || word.starts_with('/') && *word != "/").chain(["."]);
