@@ -4,7 +4,7 @@
 # Usage: scripts/compare.sh [--long] [flags of `windlass compare`]
 #
 # By default it compares five modes on IID and on non-IID data, which takes about three minutes on two cores.
-# With --long it runs the four experiments of docs/guides/sync-async-or-fedavg.md, on a simulated cluster.
+# With --long it runs the four experiments of docs/guides/sync-async-or-fedavg.md, on a simulated cluster, in about 8 minutes.
 # Your flags replace those below. The reports go to runs/compare-*, and an interrupted comparison resumes.
 set -euo pipefail
 

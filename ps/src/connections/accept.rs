@@ -18,6 +18,7 @@ use crate::connections::flow_control::ConnectionTable;
 use crate::connections::meter::Meters;
 use crate::connections::node_sums::SumTasks;
 use crate::connections::permissions::forbidden;
+use crate::connections::shard_route::ShardRoute;
 use crate::connections::{call_stream, shard_stream};
 use crate::coordinator::control::{self, ControlContext};
 use crate::replication::standby::{self, StandbyHandle};
@@ -61,11 +62,9 @@ impl ConnectionContext {
         self.served.get()?.shards.iter().find(|(id, _)| *id == shard).map(|(_, handle)| handle)
     }
 
-    /// A handle through which one stream reaches a shard.
-    fn handle_for_stream(&self, shard: &ShardHandle) -> ShardHandle {
-        let mut handle = shard.clone();
-        handle.gate = self.control.as_ref().filter(|it| it.plan.is_simulated()).map(|it| it.inputs.clone());
-        handle
+    fn route_to(&self, shard: &ShardHandle) -> ShardRoute {
+        let gate = self.control.as_ref().filter(|it| it.plan.is_simulated()).map(|it| it.inputs.clone());
+        ShardRoute { handle: shard.clone(), gate }
     }
 
     fn new_session(&self) -> SessionId {
@@ -156,24 +155,24 @@ async fn serve_stream(
         Err(error) => Reject::Malformed { reason: error.to_string() },
         Ok(Header { body, .. }) if !may_open(peer, &body, shared.sums.is_some()) => forbidden(peer, &body),
         Ok(header @ Header { body: Body::Open { shard }, .. }) if let Some(handle) = shared.shard(shard) => {
-            let (session, handle, pool) =
-                (shared.new_session(), shared.handle_for_stream(handle), Arc::clone(&shared.pool));
+            let (session, route, pool) =
+                (shared.new_session(), shared.route_to(handle), Arc::clone(&shared.pool));
             let _observer_guard = match peer {
                 Role::Observer => Some(shared.observer_lock.read().await),
                 _ => None,
             };
             let (envelope, is_secure) = (header.envelope(), lobby.is_some());
             return log_end(
-                shard_stream::serve(session, envelope, connection, stream, handle, pool, is_secure).await,
+                shard_stream::serve(session, envelope, connection, stream, route, pool, is_secure).await,
             );
         }
         Ok(header @ Header { body: Body::OpenCalls { shard }, .. })
             if let Some(handle) = shared.shard(shard) =>
         {
             let shards = shared.served.get().map_or(0, |served| served.placement.len() as u32);
-            let (session, handle) = (shared.new_session(), (shared.handle_for_stream(handle), shards));
+            let (session, route) = (shared.new_session(), (shared.route_to(handle), shards));
             let context = (connection, shared.is_study, Arc::clone(&shared.meters));
-            return log_end(call_stream::serve(session, header.envelope(), context, stream, handle).await);
+            return log_end(call_stream::serve(session, header.envelope(), context, stream, route).await);
         }
         Ok(Header { body: Body::Open { shard } | Body::OpenCalls { shard }, .. }) => {
             Reject::UnknownShard { shard }

@@ -20,9 +20,9 @@ use crate::connections::meter::Meters;
 use crate::connections::permissions::{check_site, forbidden};
 use crate::connections::read_while_writing;
 use crate::connections::reply_payload::encode_rows;
+use crate::connections::shard_route::ShardRoute;
 use crate::connections::shard_stream::HEADER_BYTES_PER_SLICE;
 use crate::connections::table_blocks::send_tables;
-use crate::shard::ShardHandle;
 use crate::shard::message::PendingReply;
 
 /// The maximum header size. It fits a chunk with the most members, receivers and segments, and the longest
@@ -40,18 +40,18 @@ pub(crate) async fn serve(
     envelope: Envelope,
     (connection, is_study, meters): (Connection, bool, Arc<Meters>),
     (sender, receiver): (FrameSender, FrameReceiver),
-    (shard, shards): (ShardHandle, u32),
+    (shard, shards): (ShardRoute, u32),
 ) -> Result<(), SessionError> {
     let (replies, outgoing) = mpsc::channel(QUEUED_REPLIES_MAX);
     let peer = connection.peer();
-    shard.attach(session, replies.clone(), connection);
-    let writing = write_replies((envelope, shard.push_reader.shape.shard), sender, outgoing);
+    shard.handle.attach(session, replies.clone(), connection);
+    let writing = write_replies((envelope, shard.handle.push_reader.shape.shard), sender, outgoing);
     let mut reader = CallReader { session, peer, is_study, receiver, shard, shards, meters };
     let result = read_while_writing(reader.run(), writing).await;
     if let Err(SessionError::Rejected(reason)) = &result {
         let _ = replies.try_send(Reply::Rejected { sequence: None, reason: reason.clone() }.into());
     }
-    reader.shard.detach(session);
+    reader.shard.handle.detach(session);
     result
 }
 
@@ -63,7 +63,7 @@ struct CallReader {
     /// Whether the run is a study, which restricts the messages that sites may send.
     is_study: bool,
     receiver: FrameReceiver,
-    shard: ShardHandle,
+    shard: ShardRoute,
     /// The number of shards in the run.
     shards: u32,
     /// The server's measurements, to which uploaded bytes are added.
@@ -75,11 +75,11 @@ impl CallReader {
         let mut buffer = AlignedVec::new();
         // A server sends only the sums of its node, with a chunk for each worker.
         let is_server = matches!(self.peer, Role::Server(_));
-        let slice_bytes = HEADER_BYTES_PER_SLICE * self.shard.push_reader.shape.parts.len();
+        let slice_bytes = HEADER_BYTES_PER_SLICE * self.shard.handle.push_reader.shape.parts.len();
         let limit = if is_server {
             wire::HEADER_BYTES_MAX
         } else {
-            HEADER_BYTES_MAX + slice_bytes + self.shard.row_bytes_max
+            HEADER_BYTES_MAX + slice_bytes + self.shard.handle.row_bytes_max
         };
         while let Some(bytes) = self.receiver.header(limit, &mut buffer).await? {
             let header = Header::decode_with_rows(bytes).map_err(SessionError::malformed)?;
@@ -100,12 +100,14 @@ impl CallReader {
                 (self.receiver.payload_bytes_read(), header.body.row_bytes() as u64);
             let kind = match header.body {
                 Body::Chunk(chunk) => {
-                    chunk.check(from.worker, self.shard.push_reader.shape.codecs).map_err(invalid_call)?;
+                    chunk
+                        .check(from.worker, self.shard.handle.push_reader.shape.codecs)
+                        .map_err(invalid_call)?;
                     let payload = self.read_chunk(&chunk).await?;
                     ScriptRequestKind::Chunk(chunk, payload)
                 }
                 Body::NodeSum(sum) => {
-                    sum.check(self.shard.push_reader.shape.codecs).map_err(invalid_call)?;
+                    sum.check(self.shard.handle.push_reader.shape.codecs).map_err(invalid_call)?;
                     let payload = read_blob(&mut self.receiver, sum.payload_bytes()).await?;
                     ScriptRequestKind::NodeSum(sum, payload)
                 }
@@ -116,7 +118,7 @@ impl CallReader {
                 Body::Lookup { step, request } => ScriptRequestKind::Lookup(step, request),
                 Body::FetchTable { table } => ScriptRequestKind::FetchTable(table),
                 Body::TableBlock { table, block, .. } => {
-                    self.shard.table_copies.add(table, block).map_err(invalid_call)?;
+                    self.shard.handle.table_copies.add(table, block).map_err(invalid_call)?;
                     continue;
                 }
                 other => return Err(SessionError::Rejected(forbidden(self.peer, &other))),
@@ -147,7 +149,7 @@ impl CallReader {
         state_bytes: Option<u64>,
         found: u64,
     ) -> Result<Upload, SessionError> {
-        let (shape, total) = (Arc::clone(&self.shard.push_reader.shape), state_bytes.unwrap_or(0));
+        let (shape, total) = (Arc::clone(&self.shard.handle.push_reader.shape), state_bytes.unwrap_or(0));
         if total > STATE_BYTES_MAX {
             return Err(invalid_call(format!(
                 "the state has {total} bytes, over the limit of {STATE_BYTES_MAX}"
@@ -175,7 +177,7 @@ impl CallReader {
             number,
             slices,
             state: state_bytes.map(|total| ScriptState { part, total }),
-            tables: self.shard.table_copies.take(),
+            tables: self.shard.handle.table_copies.take(),
         })
     }
 }

@@ -16,6 +16,7 @@ pub(crate) mod permissions;
 pub(crate) mod push_payload;
 pub(crate) mod reply_payload;
 pub(crate) mod secure_stream;
+mod shard_route;
 pub(crate) mod shard_stream;
 pub(crate) mod table_blocks;
 

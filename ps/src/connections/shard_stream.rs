@@ -20,7 +20,7 @@ use crate::connections::permissions::forbidden;
 use crate::connections::push_payload::{Gradient, SentPart};
 use crate::connections::read_while_writing;
 use crate::connections::reply_payload::{self, ReplyPayload};
-use crate::shard::ShardHandle;
+use crate::connections::shard_route::ShardRoute;
 use crate::shard::message::PendingReply;
 
 /// The number of residual elements read at a time. For each piece, the shard is notified that the transfer is
@@ -48,13 +48,13 @@ pub(crate) async fn serve(
     envelope: Envelope,
     connection: Connection,
     (sender, receiver): (FrameSender, FrameReceiver),
-    shard: ShardHandle,
+    shard: ShardRoute,
     pool: Arc<Pool>,
     is_secure: bool,
 ) -> Result<(), SessionError> {
-    let (replies, outgoing) = mpsc::channel(QUEUED_REPLIES_MAX + shard.settled_max);
+    let (replies, outgoing) = mpsc::channel(QUEUED_REPLIES_MAX + shard.handle.settled_max);
     let peer = connection.peer();
-    shard.attach(session, replies.clone(), connection);
+    shard.handle.attach(session, replies.clone(), connection);
     let (latest_pull, constants) = (LatestPull::default(), SharedConstants::default());
     let writing = write_replies(envelope, sender, outgoing, Arc::clone(&latest_pull), Arc::clone(&constants));
     let header = AlignedVec::new();
@@ -78,7 +78,7 @@ pub(crate) async fn serve(
         result
     };
     let result = read_while_writing(reading, writing).await;
-    reader.shard.detach(session);
+    reader.shard.handle.detach(session);
     result
 }
 
@@ -96,7 +96,7 @@ struct RequestReader {
     /// Whether the run uses secure aggregation, so that neither updates nor digests of parameters may arrive here.
     is_secure: bool,
     receiver: FrameReceiver,
-    shard: ShardHandle,
+    shard: ShardRoute,
     /// The reusable buffers into which gradients are read.
     pool: Arc<Pool>,
     /// The stream's reply queue, used to reject requests without involving the shard.
@@ -112,8 +112,8 @@ impl RequestReader {
     async fn run(&mut self) -> Result<(), SessionError> {
         // A push and its pull name each slice at most once.
         let limit = HEADER_BASE_BYTES
-            + HEADER_BYTES_PER_SLICE * self.shard.push_reader.shape.parts.len()
-            + self.shard.row_bytes_max;
+            + HEADER_BYTES_PER_SLICE * self.shard.handle.push_reader.shape.parts.len()
+            + self.shard.handle.row_bytes_max;
         while let Some(bytes) = self.receiver.header(limit, &mut self.header).await? {
             // After an error, the start of the next frame is unknown, so the stream cannot continue.
             let header = Header::decode_with_rows(bytes).map_err(SessionError::malformed)?;
@@ -127,7 +127,7 @@ impl RequestReader {
         let is_residual = matches!(header.body, Body::Residual { .. } | Body::ResidualsSent { .. });
         if is_residual
             && matches!(self.peer, Role::Worker(_))
-            && self.shard.push_reader.shape.codecs.push.is_biased()
+            && self.shard.handle.push_reader.shape.codecs.push.is_biased()
         {
             return self.receive_residuals(&header).await;
         }
@@ -135,11 +135,14 @@ impl RequestReader {
         let (push, pull) = match (header.body, self.peer) {
             (Body::PullSnapshot { point }, Role::Observer) => {
                 let session = self.session;
-                self.shard.request(Event::PullSnapshot { session, point }).await;
+                self.shard.handle.request(Event::PullSnapshot { session, point }).await;
                 return Ok(());
             }
             (Body::LookupSnapshot { point, request }, Role::Observer) => {
-                self.shard.request(Event::LookupSnapshot { session: self.session, point, request }).await;
+                self.shard
+                    .handle
+                    .request(Event::LookupSnapshot { session: self.session, point, request })
+                    .await;
                 return Ok(());
             }
             (Body::Constants(constants), Role::Worker(_)) if !self.is_secure || constants.count() == 0 => {
@@ -155,12 +158,12 @@ impl RequestReader {
         };
         self.check_identity(header.worker)?;
         if let Some(pull) = &pull {
-            self.shard.push_reader.shape.check_pull(pull)?;
+            self.shard.handle.push_reader.shape.check_pull(pull)?;
         }
         let push = match push {
             Some((mut push, Some(norm))) => {
-                self.shard.push_reader.append_omitted(&mut push);
-                let count = self.shard.push_reader.shape.parameter_count() as usize;
+                self.shard.handle.push_reader.append_omitted(&mut push);
+                let count = self.shard.handle.push_reader.shape.parameter_count() as usize;
                 Some((push, Gradient::Withheld { count, norm }))
             }
             Some((push, None)) => match self.read_gradient(push).await? {
@@ -194,7 +197,7 @@ impl RequestReader {
     /// Forwards a worker's residuals to the shard for a checkpoint.
     async fn receive_residuals(&mut self, header: &Header) -> Result<(), SessionError> {
         self.check_identity(header.worker)?;
-        let values = usize::try_from(self.shard.push_reader.shape.parameter_count())
+        let values = usize::try_from(self.shard.handle.push_reader.shape.parameter_count())
             .expect("a shard's parameters fit in memory");
         let (&Header { run, lineage, worker, incarnation, .. }, session) = (header, self.session);
         let sent = |checkpoint, part| {
@@ -217,7 +220,7 @@ impl RequestReader {
                 // The shard retains a residual for a long time, so its buffer does not come from the pool.
                 let mut residual = vec![0.0; values];
                 for piece in residual.chunks_mut(RESIDUAL_PIECE_FLOATS) {
-                    self.shard.request(sent(checkpoint, ResidualsPart::InProgress)).await;
+                    self.shard.handle.request(sent(checkpoint, ResidualsPart::InProgress)).await;
                     self.receiver.payload(cast_slice_mut(piece)).await?;
                 }
                 (checkpoint, ResidualsPart::Residual { client, residual: Arc::new(residual) })
@@ -228,7 +231,7 @@ impl RequestReader {
             }
             _ => return Ok(()),
         };
-        self.shard.request(sent(checkpoint, part)).await;
+        self.shard.handle.request(sent(checkpoint, part)).await;
         Ok(())
     }
 
@@ -237,11 +240,11 @@ impl RequestReader {
     async fn read_gradient(&mut self, mut push: Push) -> Result<Option<(Push, Gradient)>, SessionError> {
         let sent = SentPart::of(&push);
         if self.constants.lock().is_some() {
-            self.shard.push_reader.append_omitted(&mut push);
+            self.shard.handle.push_reader.append_omitted(&mut push);
         }
-        if let Err(reason) = self.shard.push_reader.shape.check_push(&push) {
+        if let Err(reason) = self.shard.handle.push_reader.shape.check_push(&push) {
             let limit =
-                Codec::F32.bytes_max(self.shard.push_reader.shape.parameter_count()).saturating_mul(2);
+                Codec::F32.bytes_max(self.shard.handle.push_reader.shape.parameter_count()).saturating_mul(2);
             if sent.bytes > limit {
                 return Err(reason.into());
             }
@@ -250,7 +253,8 @@ impl RequestReader {
             self.reject(Some(push.sequence), reason).await;
             return Ok(None);
         }
-        match self.shard.push_reader.read_part(&mut self.receiver, &self.pool, &mut push, sent).await? {
+        match self.shard.handle.push_reader.read_part(&mut self.receiver, &self.pool, &mut push, sent).await?
+        {
             Ok(gradient) => Ok(Some((push, gradient))),
             Err(error) => {
                 let reason = Reject::Undecodable { reason: error.to_string() };

@@ -2,70 +2,22 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use crossbeam::channel::{self, Receiver};
 use windlass_common::ids::{Sequence, WorkerId};
 use windlass_common::plan::Plan;
 use windlass_common::wire::{Chunk, CollectiveOp, ControlRequest, ServerMeter, Stamp};
 use windlass_ps_core::coordinator::Event;
-use windlass_ps_core::shard::{self, Reply, ScriptRequest, ScriptRequestKind};
+use windlass_ps_core::shard::{self, ScriptRequest, ScriptRequestKind};
 use windlass_ps_core::simulation::{Clock, PAYLOAD_FRACTION, Request, RequestId, RequestKind};
 use windlass_ps_core::{SessionId, Time};
 
 use crate::connections::push_payload::Gradient;
-use crate::shard::message::PendingReply;
+use crate::shard::message::ReplyNote;
 
 /// A worker's request, or the news of its departure.
 pub(crate) enum HeldInput {
     /// For the shard, with the bytes that it has carried.
     Shard(shard::Event<Gradient>, u64),
     Control(Event),
-}
-
-/// What a reply of the shard means for the request that is waiting on its stream.
-#[derive(Debug)]
-pub(crate) enum ReplyNote {
-    /// The worker may go on from this push.
-    Acknowledged(Sequence),
-    /// The answer to a pull. Its size is known once the stream has encoded it.
-    Parameters(Receiver<u64>),
-    /// The result of a call's first chunk: the bytes of that chunk's reduction, and those of the members' whole data.
-    FirstResult { reduced: u64, opaque: u64 },
-    /// Any other reply that ends its request. Fetches count as wire bytes, but not as payload.
-    Last { bytes: u64, is_payload: bool },
-}
-
-impl ReplyNote {
-    /// Describes a reply that is about to be sent. Returns `None` if the worker continues to wait.
-    pub(crate) fn of(pending: &mut PendingReply) -> Option<Self> {
-        let last = |bytes: usize, is_payload| Self::Last { bytes: bytes as u64, is_payload };
-        Some(match &pending.reply {
-            Reply::Parameters { .. } => {
-                let (sender, size) = channel::bounded(1);
-                pending.size_sender = Some(sender);
-                Self::Parameters(size)
-            }
-            Reply::Held { sequence, .. } | Reply::Settled { sequence, .. } => Self::Acknowledged(*sequence),
-            Reply::ChunkResult { result, .. } if result.index == 0 => Self::FirstResult {
-                reduced: result.mean_bytes.into(),
-                opaque: result
-                    .opaque
-                    .iter()
-                    .filter(|(_, size)| size.bytes > 0)
-                    .map(|(_, size)| size.total)
-                    .sum(),
-            },
-            Reply::Fetched { slices, state, .. } => {
-                last(slices.iter().map(|slice| 4 * slice.len()).sum::<usize>() + state.part.len(), false)
-            }
-            Reply::Rows(rows) => last(4 * rows.len(), true),
-            Reply::Finished { .. }
-            | Reply::Rejected { .. }
-            | Reply::CallFailed { .. }
-            | Reply::Uploaded { .. }
-            | Reply::Table(_) => last(0, false),
-            _ => return None,
-        })
-    }
 }
 
 /// A released request that still lacks a reply. A stream has at most one.

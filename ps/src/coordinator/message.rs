@@ -20,11 +20,10 @@ use windlass_ps_core::store::SharedSlice;
 use windlass_transport::Connection;
 
 use crate::connections::push_payload::Gradient;
-use crate::coordinator::gate::{HeldInput, ReplyNote};
+use crate::coordinator::gate::HeldInput;
 use crate::coordinator::run_counters::RunCounters;
-use crate::run::local_shards::final_report;
 use crate::shard::ShardHandle;
-use crate::shard::message::ShardMessage;
+use crate::shard::message::{ReplyNote, ShardMessage, final_report};
 
 /// The capacity of the coordinator thread's input queue. Senders wait while it is full.
 pub(crate) const QUEUED_INPUTS_MAX: usize = 4096;

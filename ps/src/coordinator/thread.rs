@@ -37,7 +37,7 @@ use crate::coordinator::decisions::{DECISIONS_FILE, DecisionLog};
 use crate::coordinator::evaluation_points::EvaluationPoints;
 use crate::coordinator::event_log::EventLog;
 use crate::coordinator::final_model::FinalModel;
-use crate::coordinator::gate::{Gate, ReplyNote};
+use crate::coordinator::gate::Gate;
 use crate::coordinator::message::{
     CoordinatorInput, LineageEnd, OutgoingMessage, PlacedShards, SharedPlacement,
 };
@@ -49,6 +49,7 @@ use crate::coordinator::summary::RunTally;
 use crate::coordinator::traffic_readings::TrafficReadings;
 use crate::run::directory::RunDirectory;
 use crate::shard::ShardHandle;
+use crate::shard::message::ReplyNote;
 
 /// How often the coordinator checks its timeouts and flushes the event log.
 const TICK_INTERVAL: Duration = Duration::from_millis(200);

@@ -8,12 +8,11 @@ use windlass_checkpoint::Store;
 use windlass_common::exit::Exit;
 use windlass_common::ids::{ServerId, ShardId};
 use windlass_common::plan::Plan;
-use windlass_common::wire::{Envelope, InitialState, ProfileSource, Replicas, Report};
+use windlass_common::wire::{Envelope, InitialState, ProfileSource, Replicas};
 use windlass_process::{Failure, OrExit};
 use windlass_ps_core::coordinator::ReplicaInfo;
 use windlass_ps_core::replica::Standby;
 use windlass_ps_core::shard::{Effect, Shard};
-use windlass_ps_core::store::Snapshot;
 use windlass_transport::{Endpoint, RuntimeThread};
 
 use crate::checkpoint::reader;
@@ -67,14 +66,6 @@ pub(crate) struct ServedShards {
     /// The shards that this server is the primary of.
     pub(crate) shards: Vec<(ShardId, ShardHandle)>,
     pub(crate) standbys: Vec<(ShardId, StandbyHandle)>,
-}
-
-/// Returns a shard's final report, and its final parameters as slices in order.
-pub(crate) fn final_report(snapshot: &Snapshot, partial: u64) -> (Report, Vec<Arc<Vec<f32>>>) {
-    let values: Vec<_> = snapshot.changed_since(None, &[]).map(|(_, values)| values).collect();
-    let payload_bytes = values.iter().map(|v| v.len() as u64 * 4).sum();
-    let (version, examples) = (snapshot.version, snapshot.examples);
-    (Report::Final { version, examples, partial, payload_bytes }, values)
 }
 
 /// The configuration from the coordinator with which a server starts its shards for a lineage.

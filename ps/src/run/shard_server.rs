@@ -26,10 +26,11 @@ use crate::connections::flow_control::enable_network_threads;
 use crate::connections::table_blocks::send_tables;
 use crate::coordinator::message::QUEUED_OUTGOING_MAX;
 use crate::run::loading::while_loading;
-use crate::run::local_shards::{LineageSetup, final_report, primaries_on};
+use crate::run::local_shards::{LineageSetup, primaries_on};
 use crate::run::process::ProcessState;
 use crate::runtime::{METER_REPORT_INTERVAL, SHUTDOWN_TIMEOUT, run_blocking};
 use crate::shard::message::ShardMessage;
+use crate::shard::message::final_report;
 
 /// The delay before rejoining the coordinator.
 const REJOIN_DELAY: Duration = Duration::from_millis(100);

@@ -17,8 +17,7 @@ use windlass_transport::{Connection, Role};
 use crate::clock;
 use crate::connections::meter::Meters;
 use crate::connections::push_payload::Gradient;
-use crate::coordinator::gate::ReplyNote;
-use crate::shard::message::{PendingReply, ShardInput, ShardMessage};
+use crate::shard::message::{PendingReply, ReplyNote, ShardInput, ShardMessage};
 use crate::shard::profiler::{ProfiledWork, Profiler};
 use crate::shard::replica_log::NumberedEntry;
 

@@ -1,8 +1,11 @@
 //! Defines the messages to a shard, and those from a shard to its sessions and the coordinator.
 
-use crossbeam::channel::Sender;
+use std::sync::Arc;
+
+use crossbeam::channel::{self, Receiver, Sender};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use windlass_common::embedding::Tables;
+use windlass_common::ids::Sequence;
 use windlass_common::wire::Report;
 use windlass_ps_core::SessionId;
 use windlass_ps_core::shard::{Event, ExportKind, Reply, RoundPart, ShardImage};
@@ -10,7 +13,6 @@ use windlass_ps_core::store::{SharedSlice, Snapshot};
 use windlass_transport::Connection;
 
 use crate::connections::push_payload::Gradient;
-use crate::coordinator::gate::ReplyNote;
 use crate::shard::replica_log::NumberedEntry;
 
 /// A reply that is queued for writing to a session's stream.
@@ -27,6 +29,53 @@ pub(crate) struct PendingReply {
 impl From<Reply> for PendingReply {
     fn from(reply: Reply) -> Self {
         Self { reply, tail_released: None, size_sender: None }
+    }
+}
+
+/// What a reply of the shard means for the request that is waiting on its stream.
+#[derive(Debug)]
+pub(crate) enum ReplyNote {
+    /// The worker may go on from this push.
+    Acknowledged(Sequence),
+    /// The answer to a pull. Its size is known once the stream has encoded it.
+    Parameters(Receiver<u64>),
+    /// The result of a call's first chunk: the bytes of that chunk's reduction, and those of the members' whole data.
+    FirstResult { reduced: u64, opaque: u64 },
+    /// Any other reply that ends its request. Fetches count as wire bytes, but not as payload.
+    Last { bytes: u64, is_payload: bool },
+}
+
+impl ReplyNote {
+    /// Describes a reply that is about to be sent. Returns `None` if the worker continues to wait.
+    pub(crate) fn of(pending: &mut PendingReply) -> Option<Self> {
+        let last = |bytes: usize, is_payload| Self::Last { bytes: bytes as u64, is_payload };
+        Some(match &pending.reply {
+            Reply::Parameters { .. } => {
+                let (sender, size) = channel::bounded(1);
+                pending.size_sender = Some(sender);
+                Self::Parameters(size)
+            }
+            Reply::Held { sequence, .. } | Reply::Settled { sequence, .. } => Self::Acknowledged(*sequence),
+            Reply::ChunkResult { result, .. } if result.index == 0 => Self::FirstResult {
+                reduced: result.mean_bytes.into(),
+                opaque: result
+                    .opaque
+                    .iter()
+                    .filter(|(_, size)| size.bytes > 0)
+                    .map(|(_, size)| size.total)
+                    .sum(),
+            },
+            Reply::Fetched { slices, state, .. } => {
+                last(slices.iter().map(|slice| 4 * slice.len()).sum::<usize>() + state.part.len(), false)
+            }
+            Reply::Rows(rows) => last(4 * rows.len(), true),
+            Reply::Finished { .. }
+            | Reply::Rejected { .. }
+            | Reply::CallFailed { .. }
+            | Reply::Uploaded { .. }
+            | Reply::Table(_) => last(0, false),
+            _ => return None,
+        })
     }
 }
 
@@ -73,4 +122,12 @@ pub(crate) enum ShardMessage {
         tables: Tables,
         partial: u64,
     },
+}
+
+/// Returns a shard's final report, and its final parameters as slices in order.
+pub(crate) fn final_report(snapshot: &Snapshot, partial: u64) -> (Report, Vec<Arc<Vec<f32>>>) {
+    let values: Vec<_> = snapshot.changed_since(None, &[]).map(|(_, values)| values).collect();
+    let payload_bytes = values.iter().map(|v| v.len() as u64 * 4).sum();
+    let (version, examples) = (snapshot.version, snapshot.examples);
+    (Report::Final { version, examples, partial, payload_bytes }, values)
 }

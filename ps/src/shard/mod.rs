@@ -22,17 +22,15 @@ use crossbeam::channel::{self, Receiver, Sender, TryRecvError, TrySendError};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Semaphore, mpsc};
 use windlass_common::embedding::TableAssembler;
-use windlass_common::ids::{ShardId, WorkerId};
+use windlass_common::ids::ShardId;
 use windlass_common::plan::Plan;
-use windlass_common::wire::{HEADER_BYTES_MAX, RowGradients, ShardCommand, Stamp};
+use windlass_common::wire::{HEADER_BYTES_MAX, RowGradients, ShardCommand};
 use windlass_ps_core::shard::{Effect, Event, Request, ScriptRequest, ScriptRequestKind, Shard};
 use windlass_ps_core::{SessionId, Time};
 use windlass_transport::Connection;
 
 use crate::connections::meter::Meters;
 use crate::connections::push_payload::{Gradient, PushReader};
-use crate::coordinator::gate::HeldInput;
-use crate::coordinator::message::{CoordinatorInput, send_input};
 use crate::shard::executor::ShardExecutor;
 use crate::shard::message::{PendingReply, ShardInput, ShardMessage};
 use crate::shard::replica_log::NumberedEntry;
@@ -73,8 +71,6 @@ pub(crate) struct ShardHandle {
     pub(crate) row_bytes_max: usize,
     /// Collects the tables of an upload. Each stream has its own handle, and so its own tables.
     pub(crate) table_copies: TableAssembler,
-    /// In a simulated run, the queue of the coordinator, which holds the requests of this handle's stream.
-    pub(crate) gate: Option<Sender<CoordinatorInput>>,
     /// The shard's executor. `None` once the shard's thread has exited.
     executor: Arc<Mutex<Option<ShardExecutor>>>,
     /// The queue of requests and commands for the shard's thread.
@@ -96,18 +92,6 @@ impl ShardHandle {
         let permit =
             Arc::clone(&self.request_permits).acquire_owned().await.expect("the semaphore is never closed");
         self.enqueue(ShardInput::Event(event, Some(permit)));
-    }
-
-    /// Submits a worker's request that has carried this many bytes. In a simulated run, it first waits for its turn.
-    pub(crate) async fn submit(
-        &self,
-        (worker, stamp): (WorkerId, Option<Stamp>),
-        event: Event<Gradient>,
-        bytes: u64,
-    ) {
-        let Some(gate) = &self.gate else { return self.request(event).await };
-        send_input(gate, CoordinatorInput::Held { worker, stamp, input: HeldInput::Shard(event, bytes) })
-            .await;
     }
 
     /// Handles an event of a simulated run on the calling thread, and returns the messages for the coordinator. The
@@ -277,7 +261,6 @@ pub(crate) fn spawn(
             settled_max,
             row_bytes_max,
             table_copies,
-            gate: None,
             executor,
             inputs,
             thread: handle.thread().clone(),

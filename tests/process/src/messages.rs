@@ -117,6 +117,7 @@ fn questions() -> Vec<ControlRequest> {
         ControlRequest::Barrier { stage: Stage::default(), report: WorkerReport::default() },
         ControlRequest::Publish { upload: 1, has_state: false, counts: WorkCounts::default(), upload_us: 1 },
         ControlRequest::EndEpoch { epoch: 2 },
+        ControlRequest::HasReplyArrived,
         ControlRequest::Post { key: "key".into(), value: vec![1, 2, 3] },
         ControlRequest::DefineModel(vec![ModelVariable {
             name: "w".into(),

@@ -10,6 +10,8 @@ use super::{Clock, Request, RequestId, RequestKind};
 /// The trace has this many requests for each worker, but at least `REQUESTS_MIN`, which is many steps or rounds.
 const REQUESTS_PER_WORKER: usize = 16;
 const REQUESTS_MIN: usize = 1000;
+/// Only this part of a truncated trace is timed. In the rest, the workers with the most requests have the links to themselves.
+const TIMED_PERCENT: usize = 80;
 /// The bandwidths that are tried, as divisors of the highest one.
 const RATE_DIVISORS: [u64; 10] = [1000, 500, 200, 100, 50, 20, 10, 5, 2, 1];
 
@@ -92,10 +94,15 @@ impl Trace {
         }
         clock.workers.iter_mut().for_each(|worker| worker.is_closed = true);
         let (mut released, mut end) = (0, 0);
+        let timed = if self.released > self.entries.len() {
+            self.entries.len() * TIMED_PERCENT / 100
+        } else {
+            self.released
+        };
         while let Some((_, position)) = clock.release() {
             let entry = &self.entries[position];
             released += 1;
-            if entry.request.kind != RequestKind::Notice && entry.request.bytes > 0 {
+            if released <= timed && entry.request.kind != RequestKind::Notice && entry.request.bytes > 0 {
                 end = clock.now();
             }
             for cause in entry.answer.map(|(cause, _)| cause).into_iter().chain([position]) {
