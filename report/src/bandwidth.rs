@@ -3,6 +3,7 @@
 use windlass_common::plan::LinkRate;
 
 use crate::data::RunResult;
+use crate::ranking::COST_MARGIN;
 use crate::series::Series;
 
 /// The link rates that are tried between two that the runs have a factor for.
@@ -22,26 +23,39 @@ pub(crate) fn describe_winners(all: &[Series]) -> Option<String> {
         (0..STEPS_BETWEEN_RATES)
             .map(move |step| from * ratio.powf(f64::from(step) / f64::from(STEPS_BETWEEN_RATES)))
     };
-    // Each winner, with the rate from which it wins.
-    let mut winners = Vec::<(&str, f64)>::new();
-    for rate in rates.windows(2).flat_map(between).chain(rates.last().copied()) {
-        let total = |row: &&Series| row.runs().iter().map(|run| seconds_at(run, rate)).sum::<Option<f64>>();
-        let means = rows.iter().map(|row| Some((total(row)? / row.runs().len() as f64, row.label.as_str())));
-        let (_, winner) =
-            means.collect::<Option<Vec<_>>>()?.into_iter().min_by(|a, b| a.0.total_cmp(&b.0))?;
-        if winners.last().is_none_or(|&(last, _)| last != winner) {
-            winners.push((winner, rate));
-        }
-    }
+    let rates = Vec::from_iter(rates.windows(2).flat_map(between).chain(rates.last().copied()));
+    let mean_seconds = |row: &&Series| {
+        let total = |&rate: &f64| row.runs().iter().map(|run| seconds_at(run, rate)).sum::<Option<f64>>();
+        rates.iter().map(|rate| Some(total(rate)? / row.runs().len() as f64)).collect()
+    };
+    let seconds: Vec<Vec<f64>> = rows.iter().map(mean_seconds).collect::<Option<_>>()?;
+    let winners =
+        Vec::from_iter(winners(&seconds)?.into_iter().map(|(row, from)| (&rows[row].label, rates[from])));
     let ((first, lowest), later) = winners.split_first()?;
     let (lowest, highest) = (format_rate(*lowest), format_rate(*rates.last()?));
     let Some(&(_, first_change)) = later.first() else {
-        return Some(format!("At every link rate from {lowest} to {highest}, {first} would be the fastest."));
+        return Some(format!(
+            "At every link rate from {lowest} to {highest}, {first} would be the fastest or tie."
+        ));
     };
     let mut ranges = vec![format!("{first} from {lowest} to {}", format_rate(first_change))];
     let ends = later.iter().skip(1).map(|&(_, rate)| format_rate(rate)).chain([highest]);
     ranges.extend(later.iter().zip(ends).map(|((row, _), end)| format!("{row} up to {end}")));
     Some(format!("By link rate, the fastest would be {}.", ranges.join(", then ")))
+}
+
+/// Each winning row, with the column from which it wins. A row that would only tie with the winner does not replace it.
+fn winners(seconds: &[Vec<f64>]) -> Option<Vec<(usize, usize)>> {
+    let fastest = |at: usize| (0..seconds.len()).min_by(|&a, &b| seconds[a][at].total_cmp(&seconds[b][at]));
+    let mut winners = vec![(fastest(0)?, 0)];
+    for at in 1..seconds[0].len() {
+        let (&(winner, since), rival) = (winners.last()?, fastest(at)?);
+        if seconds[winner][at] > seconds[rival][at] * (1.0 + COST_MARGIN) {
+            let leads = (since + 1..=at).rev().take_while(|&at| seconds[rival][at] < seconds[winner][at]);
+            winners.push((rival, leads.last()?));
+        }
+    }
+    Some(winners)
 }
 
 /// The time to the target at this link rate. Transfers take a time that is linear in its inverse.
@@ -56,4 +70,16 @@ fn seconds_at(run: &RunResult, rate: f64) -> Option<f64> {
 fn format_rate(rate: f64) -> LinkRate {
     let unit = 10_f64.powf(rate.log10().floor() - 1.0);
     LinkRate(((rate / unit).round() * unit) as u64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::winners;
+
+    #[test]
+    fn the_winner_changes_where_a_rival_passes_it_that_later_does_more_than_tie() {
+        let steady = vec![10.0; 4];
+        assert_eq!(winners(&[steady.clone(), vec![11.0, 9.5, 10.5, 9.5]]).unwrap(), [(0, 0)]);
+        assert_eq!(winners(&[steady, vec![12.0, 11.0, 9.5, 5.0]]).unwrap(), [(0, 0), (1, 2)]);
+    }
 }

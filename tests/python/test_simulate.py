@@ -167,6 +167,10 @@ def test_a_comparison_measures_one_step_time_and_labels_its_estimates(workspace)
     for name in "report.csv", "curves.csv", "sweep.csv":
         with (workspace.path / "out" / name).open() as file:
             assert {row["simulated"] for row in csv.DictReader(file)} == {"true"}
+    again = text_of(workspace.run("windlass", "compare", *flags.split()))
+    assert "measuring the step time" not in again and again.count("(cached)") == 4 and label in again
+    workspace.run("windlass", "report", "out", "--out", "again")
+    assert len(workspace.json("again/report.json")["modes"]) == 4
 
 
 def test_the_winner_changes_at_the_bandwidth_that_the_report_gives(workspace):
@@ -224,8 +228,21 @@ def test_workers_that_cannot_fit_are_not_started(workspace):
 @requires("torch")
 def test_a_run_does_not_continue_from_the_files_of_its_measurement(workspace):
     load = 'if os.path.exists("last.pt"):\n    net.load_state_dict(torch.load("last.pt"))\noptimizer ='
-    source = SCRIPT.replace("optimizer =", load) + 'torch.save(net.state_dict(), "last.pt")'
+    source = SCRIPT.replace("optimizer =", load) + '    torch.save(net.state_dict(), "last.pt")'
     error = train(
         workspace, "--simulate --workers 1", script=script_of(workspace, source=source), code=3
     ).stderr
     assert "has continued from last.pt" in error and "repeat the run with `--step-time const:" in error
+
+
+@requires("torch")
+@pytest.mark.parametrize(
+    ("flags", "arguments"),
+    [("", []), pytest.param("", ["ddp"], marks=slow), pytest.param("--mode async", ["ddp"], marks=slow)],
+)
+def test_a_measurement_ends_before_the_first_checkpoint(workspace, flags, arguments):
+    source = SCRIPT.replace("batch_size=4", "batch_size=2") + '    open("epochs.txt", "a").write("done ")'
+    train(
+        workspace, f"--simulate --workers 1 {flags}", script=script_of(workspace, *arguments, source=source)
+    )
+    assert (workspace.path / "epochs.txt").read_text().split() == ["done"] * 3

@@ -39,6 +39,8 @@ pub struct Emulation {
     computing: Duration,
     /// Cumulative statistics on how often and how far steps have exceeded their emulated durations.
     overruns: StepTimeOverruns,
+    /// See [`Plan::measured_steps_max`].
+    measured_steps_max: Option<u64>,
     /// Reports the overruns to the coordinator.
     timeline: Option<Arc<Timeline>>,
 }
@@ -97,6 +99,7 @@ impl Emulation {
             worker,
             workers: plan.cluster.workers,
             step: first.0,
+            measured_steps_max: plan.measured_steps_max(),
             ..Self::none()
         }
     }
@@ -118,6 +121,7 @@ impl Emulation {
             time_debt: Duration::ZERO,
             computing: Duration::ZERO,
             overruns: StepTimeOverruns::default(),
+            measured_steps_max: None,
             timeline: None,
         }
     }
@@ -169,6 +173,10 @@ impl Emulation {
             if self.heterogeneity.step_time.is_none() && self.step > WARM_UP_STEPS {
                 let lost_us = microseconds(computed);
                 timeline.add_overruns(StepTimeOverruns { steps: 1, lost_us, ..StepTimeOverruns::default() });
+                // The script must not go on while the next heartbeat ends the run.
+                while self.measured_steps_max == Some(self.step - WARM_UP_STEPS) {
+                    std::thread::park();
+                }
             }
         }
         computed

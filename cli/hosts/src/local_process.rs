@@ -3,7 +3,7 @@
 use std::process::ExitStatus;
 use std::{fs, io};
 
-use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+use rustix::process::{Pid, Signal, getpriority_process, kill_process, kill_process_group, setpriority_pgrp};
 use serde::{Deserialize, Serialize};
 use tokio::process::{Child, Command};
 
@@ -25,6 +25,13 @@ pub struct LocalProcess {
 impl LocalProcess {
     pub fn spawn(command: &mut Command, scope: SignalScope) -> io::Result<Self> {
         Ok(Self { child: command.process_group(0).kill_on_drop(true).spawn()?, scope })
+    }
+
+    /// Adds to the niceness of all of the child's threads. A failure affects only performance.
+    pub fn lower_priority(&self, niceness: i32) {
+        if let Some(group) = self.pid().filter(|_| niceness > 0) {
+            let _ = getpriority_process(None).and_then(|own| setpriority_pgrp(Some(group), own + niceness));
+        }
     }
 
     /// Sends a signal, unless the child has exited.

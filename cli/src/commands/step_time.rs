@@ -19,6 +19,10 @@ pub(super) struct Measurement {
 }
 
 impl Measurement {
+    pub(super) fn show(&self) {
+        remark(&format!("simulating with `--step-time {}`", self.step_time));
+    }
+
     pub(super) fn announce() {
         remark("measuring the step time on one worker; `--step-time` skips this");
     }
@@ -42,7 +46,7 @@ impl Measurement {
         let run = launcher::prepare(&config.for_measurement(), start, options, interrupts).await?;
         match run.execute(interrupts).await {
             Err(failure) if failure.exit == Exit::Interrupted => Err(failure),
-            ended => Self::read(&directory, ended.err().map(|failure| failure.message())),
+            ended => Self::read(&directory, ended.err().map(|failure| failure.message())).inspect(Self::show),
         }
     }
 
@@ -61,7 +65,6 @@ impl Measurement {
         // Further digits would be noise.
         let unit = 10_u64.pow(mean_us.max(1).ilog10().saturating_sub(1));
         let step_time = StepTime::Const { mean_us: ((mean_us + unit / 2) / unit * unit).max(1) };
-        remark(&format!("simulating with `--step-time {step_time}`"));
         Ok(Self { step_time, record })
     }
 }

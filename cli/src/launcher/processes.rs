@@ -32,6 +32,16 @@ pub(super) const COORDINATOR: Role = Role::Server(ServerId(0));
 const ADDRESS_PREFIX: &str = "listening on ";
 /// How long server 0 may take to bind its socket, which it does before anything slow.
 const LISTEN_TIMEOUT: Duration = Duration::from_secs(60);
+/// Each level of niceness divides a process's share of the CPUs by this (see sched(7)).
+const SHARE_PER_NICENESS: f64 = 1.25;
+
+/// The workers of a simulation may far outnumber the cores, and would starve the server until its peers time out. With this
+/// niceness, they get as much time together as one process per core would.
+fn worker_niceness(plan: &Plan) -> i32 {
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let workers_per_core = f64::from(plan.cluster.workers) / cores as f64;
+    if plan.is_simulated() { workers_per_core.log(SHARE_PER_NICENESS) as i32 } else { 0 }
+}
 
 /// The processes that this launcher starts.
 pub(super) struct Processes {
@@ -44,6 +54,7 @@ pub(super) struct Processes {
     programs: Programs,
     /// Whether each step allocates large buffers, for the chunks of collectives or the rows of a batch.
     has_large_messages: bool,
+    worker_niceness: i32,
     directory: PathBuf,
     rule: Option<RuleSource>,
     /// The address of server 0, once it listens.
@@ -76,6 +87,7 @@ impl Processes {
             node,
             options: options.clone(),
             has_large_messages: programs.is_script || Family::of_plan(plan).has_large_batches(),
+            worker_niceness: worker_niceness(plan),
             programs,
             directory: directory.to_owned(),
             rule: None,
@@ -312,6 +324,7 @@ impl Processes {
         let modules = self.options.modules_file.iter().filter(|_| role == COORDINATOR);
         let environment = environment.chain(modules.map(|file| (MODULES_VARIABLE.into(), file.into())));
         Ok(Program {
+            niceness: if is_server { 0 } else { self.worker_niceness },
             file: match &host {
                 None => file.clone(),
                 Some(host) if !is_server && self.programs.is_custom_worker => host.translate(file),

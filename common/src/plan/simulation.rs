@@ -10,6 +10,9 @@ use super::{Cadence, Heterogeneity, LinkRate, Membership, Mode, Plan, PlanError,
 /// The highest bandwidth at which the model of the links has been compared with real runs. Far above it, CPUs limit a run.
 pub const SIMULATED_RATE_CHECKED: LinkRate = LinkRate(1_000_000_000);
 
+/// A script's step time is measured on at most this many steps, which usually ends before the script writes a checkpoint.
+const MEASURED_SCRIPT_STEPS_MAX: u64 = 30;
+
 /// The servers of a simulated cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -29,6 +32,11 @@ impl Plan {
     /// Whether the run only measures the step time for a simulation, and ends once it has.
     pub fn measures_step_time(&self) -> bool {
         self.heterogeneity.simulation.is_some() && self.heterogeneity.step_time.is_none()
+    }
+
+    /// If the run measures the step time of a script, the number of timed steps after which the script is stopped.
+    pub fn measured_steps_max(&self) -> Option<u64> {
+        (self.measures_step_time() && self.training.share.is_some()).then_some(MEASURED_SCRIPT_STEPS_MAX)
     }
 
     /// The number of servers in the cluster that the run stands for.

@@ -40,11 +40,13 @@ pub(super) async fn run(flags: CompareFlags, given: Given, cluster: Option<Arc<C
     setup.collection().check()?;
     independence::check_start(&setup.out)?;
     let mut independence = Independence::new(&setup.out, setup.groups[0].conditions.workload.command());
-    if let Some(Measurement { step_time, record }) = setup.measure_step_time(interrupts).await? {
-        independence.add(&record);
-        setup.set_step_time(step_time);
+    let measurement = setup.measure_step_time(interrupts).await?;
+    if let Some(Measurement { step_time, record }) = &measurement {
+        independence.add(record);
+        setup.set_step_time(*step_time);
     }
-    let (input, directories) = run_all(&setup, independence, interrupts).await?;
+    let (input, mut directories) = run_all(&setup, independence, interrupts).await?;
+    directories.extend(measurement.filter(|_| setup.is_script()).map(|it| it.record.directory));
     let comparison = interrupts.run_blocking(move || reporting::assemble(input)).await?;
     crate::ui::report::write(&comparison, &setup.out)?;
     directories.iter().try_for_each(|directory| set_state(directory, State::Reported))?;

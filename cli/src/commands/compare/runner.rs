@@ -107,7 +107,9 @@ impl<'a> Runner<'a> {
         let is_whole = kind == Kind::Reported || self.setup.is_script();
         let target = self.setup.flags.target.filter(|_| is_whole && metric == self.setup.metric);
         let outcome = describe(&record.result(target, None), &metric, target);
-        remark(&self.countdown.count(kind, took, &format!("{label}: {outcome}{cached}")));
+        let is_real = self.setup.flags.training.emulation.simulate && !record.plan.is_simulated();
+        let clock = if is_real { " on this machine" } else { "" };
+        remark(&self.countdown.count(kind, took, &format!("{label}{clock}: {outcome}{cached}")));
         self.independence.check(&record, (!ended.is_cached).then_some(leftovers))?;
         Ok(Run::Recorded(Box::new(record)))
     }

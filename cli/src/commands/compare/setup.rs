@@ -26,7 +26,7 @@ use crate::launcher::signals::Interrupts;
 
 const LOCK_FILE: &str = ".lock";
 /// The directory of the run that measures the step time.
-const MEASUREMENT: &str = "step-time";
+const MEASUREMENT: &str = "step-time/run";
 
 /// The checked settings of a comparison.
 pub(super) struct Setup {
@@ -161,7 +161,8 @@ impl Setup {
         Ok(())
     }
 
-    /// Measures the step time of a simulated comparison, unless every row has one.
+    /// Measures the step time of a simulated comparison, unless every row has one. The measurement is reused like any other
+    /// run, so that the runs that depend on it are too.
     ///
     /// # Errors
     /// If the measurement fails, or on an interruption.
@@ -175,7 +176,6 @@ impl Setup {
             if !experiment.config.lacks_step_time() {
                 continue;
             }
-            Measurement::announce();
             (experiment.config, experiment.directory) =
                 (experiment.config.for_measurement(), self.out.join(MEASUREMENT));
             let ended = experiment.run(interrupts).await?;
@@ -186,8 +186,7 @@ impl Setup {
                 None
             };
             let measurement = Measurement::read(&ended.directory, failure)?;
-            std::fs::remove_dir_all(&ended.directory)
-                .or_fail(Exit::System, format!("could not remove {}", ended.directory.display()))?;
+            measurement.show();
             return Ok(Some(measurement));
         }
         Ok(None)

@@ -104,6 +104,7 @@ pub(super) fn start(
         .stderr(Stdio::piped());
     let mut process = LocalProcess::spawn(&mut command, program.signal_scope)
         .or_fail(Exit::System, format!("could not start {} ({})", name_of(role), program.file.display()))?;
+    process.lower_priority(program.niceness);
     let child = &mut process.child;
     let (pid, stdin) = (child.id().expect("it has not been waited for"), child.stdin.take());
     let (echoes, host) = (program.echoes_output, program.own_host.clone());

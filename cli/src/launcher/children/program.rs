@@ -28,6 +28,8 @@ pub(crate) struct Program {
     /// The socket on which the launcher waits for a script.
     pub(crate) socket: Option<PathBuf>,
     pub(crate) signal_scope: SignalScope,
+    /// How far its priority is below the launcher's, as for `nice`.
+    pub(crate) niceness: i32,
     /// Whether it is a script that has run before in this role.
     pub(crate) is_restart: bool,
 }

@@ -357,6 +357,7 @@ impl Script {
         environment.extend(printed.map(|it| (PRINTED_VARIABLE.into(), it.path.clone().into())));
         let (file, arguments) = command.split_first().expect("a command is not empty");
         let program = Program {
+            niceness: 0,
             file: file.into(),
             arguments: arguments.to_vec(),
             environment,

@@ -119,7 +119,8 @@ struct Flight<T> {
 /// One part of a request's way to the server and back.
 #[derive(Clone, Copy, Debug)]
 enum Leg {
-    Until(u64),
+    /// The servers wait for the last bytes of a step's gradients, which are computed at this time.
+    Gradients(u64),
     Latency,
     /// The bytes to the servers, and those from them.
     Transfer([f64; 2]),
@@ -322,7 +323,11 @@ impl<T> Clock<T> {
         while let Some(leg) = flight.legs.pop_front() {
             flight.held_since = now;
             match leg {
-                Leg::Until(at) if at > now => drop(self.timers.insert((at, id))),
+                Leg::Gradients(at) if at + self.latency_us > now => {
+                    let own_at = flight.departure.computed_at + self.latency_us;
+                    flight.held_us += at + self.latency_us - own_at.max(now);
+                    self.timers.insert((at + self.latency_us, id));
+                }
                 Leg::Latency if self.latency_us > 0 => drop(self.timers.insert((now + self.latency_us, id))),
                 Leg::Transfer(bytes) if self.network.begin(id, bytes) => {}
                 Leg::News if worker.turn >= self.news_turn => self.polls.push(id),
@@ -375,7 +380,7 @@ impl<T> Clock<T> {
             if !Self::is_instant(&request) {
                 flight.legs.extend([
                     Leg::Transfer([request.bytes as f64, bytes].map(|bytes| bytes * (1.0 - unshared))),
-                    Leg::Until(computed_at.unwrap_or(0)),
+                    Leg::Gradients(computed_at.unwrap_or(0)),
                     Leg::Transfer([0.0, bytes * unshared]),
                     Leg::Latency,
                 ]);

@@ -98,6 +98,8 @@ fn an_exchange_takes_one_round_trip_unless_there_is_one_worker() {
         let mut plan = cluster(workers, 1, true);
         (plan.heterogeneity.link_rate, plan.heterogeneity.link_latency) = (None, Some(LinkLatency(18_000)));
         assert_step_ms(&plan, RequestTiming::Blocking, RequestKind::PushPull, expected);
+        // The last gradient exists only at the end of the step.
+        assert_step_ms(&plan, RequestTiming::Streamed, RequestKind::Call, expected);
     }
 }
 
@@ -117,6 +119,9 @@ fn overlap_does_not_hide_a_straggler() {
     let clock = train(&plan, 100, RequestTiming::Streamed, RequestKind::Call);
     let idle = |worker| 1.0 - clock.report(worker).compute_us as f64 / clock.report(worker).active_us as f64;
     assert_eq!([0, 3].map(WorkerId).map(idle), [0.75, 0.0]);
+    plan.heterogeneity.link_rate = None;
+    let fast = train(&plan, 100, RequestTiming::Streamed, RequestKind::Call).report(WorkerId(0));
+    assert_eq!(fast.held_us, fast.exchange_us, "without links, all waiting is for other workers");
 }
 
 #[test]

@@ -128,7 +128,9 @@ impl CoordinatorThread {
 
     /// Ends a run that only measures the step time, once it has enough steps.
     pub(super) fn end_if_measured(&mut self) {
-        if self.plan.measures_step_time() && self.tally.step_time.lost_us >= MEASURED_US_MIN {
+        let timed = self.tally.step_time;
+        let has_all_steps = self.plan.measured_steps_max().is_some_and(|most| timed.steps >= most);
+        if has_all_steps || self.plan.measures_step_time() && timed.lost_us >= MEASURED_US_MIN {
             let reason = "the step time has been measured".into();
             self.handle_event(Event::Abort { session: None, reason, kind: None });
         }

@@ -16,6 +16,7 @@ use windlass_runs::record::MetricChoice;
 use windlass_runs::run_dir;
 use windlass_runs::run_dir::script_files::{Collection, CollectionStep};
 
+use crate::commands::step_time::Measurement;
 use crate::config::RunConfig;
 use crate::launcher::signals::Interrupts;
 use crate::launcher::{IncompleteRecord, LaunchOptions, OverlapRequest, Start, or_never, prepare};
@@ -113,6 +114,9 @@ impl Experiment {
                 outdated.push(directory);
             }
         }
+        if self.config.lacks_step_time() {
+            Measurement::announce();
+        }
         let directory = cache::free_directory(&self.directory).await?;
         let start =
             Start::New { name: None, directory: Some(directory.clone()), planned: planned.map(Box::new) };
@@ -123,6 +127,9 @@ impl Experiment {
         let ended = self.launch(start, self.options(modules.file(), overlap), interrupts).await;
         // The next command would otherwise take what the user has saved there in the meantime for this run's.
         let failure = ended.inspect_err(|_| drop(self.collection.check()))?;
+        // A measurement stops its run on purpose.
+        let is_measured = self.config.lacks_step_time() && Measurement::read(&directory, None).is_ok();
+        let failure = failure.filter(|_| !is_measured);
         let status = failure.as_ref().map_or(RunStatus::Completed, |failure| self.status_after(failure));
         self.collect(CollectionStep::End(directory.clone()), interrupts).await?;
         let sources = modules.sources()?;
