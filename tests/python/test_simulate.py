@@ -153,6 +153,11 @@ def test_one_worker_pays_for_no_link(workspace, flag):
     assert workspace.summary()["steps_per_s"] > 10
 
 
+def test_a_measurement_on_one_worker_does_not_call_the_links_unused(workspace):
+    output = text_of(train(workspace, f"{BUILT_IN} --simulate --workers 2 --link-rate 1gbit"))
+    assert "simulating with `--step-time const:" in output and "pays for no link" not in output
+
+
 def test_a_comparison_measures_one_step_time_and_labels_its_estimates(workspace):
     flags = f"{BUILT_IN} --simulate --modes sync,async --vary workers=1,2 --link-rate 1gbit --out out"
     output = text_of(workspace.run("windlass", "compare", *flags.split()))

@@ -54,7 +54,8 @@ impl RunConfig {
     }
 
     pub(super) fn note_unused_links(&self, plan: &Plan) {
-        if plan.heterogeneity.has_links() && !plan.links().has_links() && !self.is_compared {
+        let is_users_own = !self.is_compared && !plan.measures_step_time();
+        if plan.heterogeneity.has_links() && !plan.links().has_links() && is_users_own {
             remark_once("note: a single worker shares its node with the servers, so it pays for no link");
         }
     }
