@@ -15,7 +15,10 @@ pub(crate) fn describe_winners(all: &[Series]) -> Option<String> {
     let rows = Vec::from_iter(all.iter().filter(|row| row.always_reached_target()));
     let rates =
         Vec::from_iter(rows.get(1)?.runs().first()?.time_factors.iter().map(|&(rate, _)| rate as f64));
-    if rows.iter().any(|row| row.has_upper_bound()) || rows.iter().all(|row| row.mode.workers == 1) {
+    if rates.is_empty()
+        || rows.iter().any(|row| row.has_upper_bound())
+        || rows.iter().all(|row| row.mode.workers == 1)
+    {
         return None;
     }
     let between = |pair: &[f64]| {
