@@ -1,17 +1,23 @@
-"""Runs an unmodified PyTorch script: `windlass train --workers 4 -- python -m windlass train.py`.
+"""Runs an unmodified PyTorch or Keras script: `windlass train --workers 4 -- python -m windlass train.py`.
 
 If the script opens a process group, it runs as under torchrun, with the backend "windlass". Otherwise
 Windlass trains the modules whose parameters the script's optimizers update, and partitions its data loaders.
+In a Keras script, it partitions the data of each `fit`, and adds its callback.
 """
 
+import functools
+import importlib.util
 import os
 import runpy
 import sys
-from typing import TYPE_CHECKING
+from types import ModuleType
+from typing import TYPE_CHECKING, Any
 
-from ._runtime import _torchrun
+from ._runtime import _private_files, _torchrun
+from ._runtime._imports import after_import
 from ._runtime._launcher import Launcher, is_alone, launcher
 from ._session import session
+from ._state import _random
 
 if TYPE_CHECKING:
     from .torch._drivers._automatic import Automatic
@@ -27,7 +33,11 @@ def main() -> None:
     link = None if _torchrun.is_inside_torchrun() else launcher()
     if link is not None:
         _torchrun.set_variables(link)
-    automatic = None if is_alone() else _install(link)
+    automatic = None if is_alone() or importlib.util.find_spec("torch") is None else _install(link)
+    if link is not None and not _torchrun.expects_process_group():
+        after_import("keras", _share_fits)
+        after_import("tensorflow", _random.seed_tensorflow)
+        _private_files.install(link)
     try:
         _run_script()
     except Exception as error:
@@ -49,6 +59,19 @@ def _run_script() -> None:
         runpy.run_path(sys.argv[0], run_name="__main__")
 
 
+def _share_fits(keras: ModuleType) -> None:
+    if (original := getattr(keras.Model, "fit", None)) is None:
+        return
+
+    @functools.wraps(original)
+    def fit(*args: Any, **kwargs: Any) -> Any:
+        from .keras import _automatic
+
+        return _automatic.fit(original, *args, **kwargs)
+
+    keras.Model.fit = fit
+
+
 def _install(link: Launcher | None) -> "Automatic | None":
     import torch
 
@@ -57,6 +80,7 @@ def _install(link: Launcher | None) -> "Automatic | None":
     automatic = None if _torchrun.expects_process_group() else session.activate(Automatic)
 
     def before_process_group() -> None:
+        _private_files.end()
         if link is not None and _lacks_gpus(link):
             _torchrun.run_again("its process group needs all GPUs of the node")
         if (

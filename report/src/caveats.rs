@@ -261,8 +261,7 @@ impl CaveatChecker<'_> {
         if self.all.len() > 1 && self.comparison.rate_choice == LearningRateChoice::Script {
             warnings.push(
                 "The ranking rests on the script's own learning rate, which Windlass has not tuned for each \
-                 mode. To tune it, pass `--lr auto`, and `{lr}` as an argument of the script. \
-                 [untuned-learning-rate]"
+                 mode. To tune it, pass `--lr auto`. [untuned-learning-rate]"
                     .to_owned(),
             );
         } else if let Some(rows) =
@@ -288,7 +287,7 @@ impl CaveatChecker<'_> {
             if [tuning.trials.first(), tuning.trials.last()]
                 .iter()
                 .flatten()
-                .any(|trial| trial.0 == row.mode.rate)
+                .any(|trial| trial.0 == row.mode.rate_factor.unwrap_or(row.mode.rate))
             {
                 let lr = compact_number(row.mode.rate);
                 warnings.push(format!(

@@ -77,6 +77,7 @@ pub fn csv(comparison: &Comparison) -> String {
     sheet.add("epsilon", |(_, run)| optional(run.privacy.map(|spent| spent.epsilon)));
     sheet.add("delta", |(_, run)| optional(run.privacy.map(|spent| spent.delta)));
     sheet.add("simulated", |_| comparison.estimate.is_some());
+    sheet.add("rate_factor", |(row, _)| optional(row.mode.rate_factor.map(number)));
     sheet.into_text()
 }
 

@@ -238,6 +238,9 @@ pub struct ModeResult {
     /// The learning rate, or NaN if the script sets its own.
     #[serde(deserialize_with = "number_or_null")]
     pub rate: f64,
+    /// The factor for the script's own learning rates. `rate` is then the highest result, and `tuning` has factors.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rate_factor: Option<f64>,
     /// Whether the learning rate was chosen for this mode, rather than shared by all modes.
     pub rate_was_chosen: bool,
     /// The search that chose the learning rate, if there was one.

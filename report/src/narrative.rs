@@ -50,7 +50,7 @@ pub(crate) fn setup_facts(comparison: &Comparison) -> Vec<(&'static str, String)
         ("Processes", unless_differing(&["workers", "servers"], processes)),
         ("Budget", describe_budget(comparison)),
         ("Seeds", comparison.seeds.iter().map(u64::to_string).collect::<Vec<_>>().join(", ")),
-        ("Learning rate", describe_learning_rate_choice(&comparison.rate_choice)),
+        ("Learning rate", describe_learning_rate_choice(comparison)),
         ("Target", target.unwrap_or_default()),
         ("Metric", describe_metric_source(comparison)),
         ("Examples", describe_examples(&all)),
@@ -153,8 +153,10 @@ fn describe_budget(comparison: &Comparison) -> String {
     }
 }
 
-fn describe_learning_rate_choice(choice: &LearningRateChoice) -> String {
-    match choice {
+fn describe_learning_rate_choice(comparison: &Comparison) -> String {
+    let has_factors = comparison.modes.iter().any(|mode| mode.rate_factor.is_some());
+    let unit = if has_factors { " times the script's own," } else { "" };
+    match &comparison.rate_choice {
         LearningRateChoice::Common { rate } => format!("{} for all modes", compact_number(*rate)),
         LearningRateChoice::PerMode => String::new(),
         LearningRateChoice::Script => "set by the script".to_owned(),
@@ -166,7 +168,7 @@ fn describe_learning_rate_choice(choice: &LearningRateChoice) -> String {
             seconds,
         } => {
             format!(
-                "tuned where marked, over {} on {}; the search took {} examples and {}, which the results do not \
+                "tuned where marked, over {}{unit} on {}; the search took {} examples and {}, which the results do not \
              include",
                 grid.iter().map(|rate| compact_number(*rate)).collect::<Vec<_>>().join(", "),
                 script_metric

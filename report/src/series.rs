@@ -89,7 +89,7 @@ fn distinguishing_label(
     const VALUE_CHARACTERS_MAX: usize = 20;
     let settings = twins.iter().flat_map(|twin| &twin.settings);
     let names = settings
-        .filter(|s| s.kind != SettingKind::Derived && !["lr", "script lr"].contains(&&*s.name))
+        .filter(|s| s.kind != SettingKind::Derived && !["lr", "script lr", "lr factor"].contains(&&*s.name))
         .map(|s| s.name.as_str());
     let mut differing: Vec<&str> =
         names.filter(|name| twins.iter().any(|twin| twin.setting(name) != mode.setting(name))).collect();
@@ -108,7 +108,11 @@ fn distinguishing_label(
 impl<'a> Series<'a> {
     /// The learning rate, with a mark if a search chose it; empty for a script.
     pub(crate) fn learning_rate_label(&self) -> String {
-        let tuned = if self.mode.tuning.is_some() { " (tuned)" } else { "" };
+        let tuned = match self.mode.rate_factor {
+            Some(factor) => format!(" (tuned: factor {})", compact_number(factor)),
+            None if self.mode.tuning.is_some() => " (tuned)".to_owned(),
+            None => String::new(),
+        };
         if self.mode.rate.is_nan() {
             String::new()
         } else {

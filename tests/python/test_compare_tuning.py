@@ -41,7 +41,7 @@ def test_tuning_on_the_reported_metric_is_disclosed(workspace):
 
 
 @pytest.mark.parametrize(("flags", "argument"), [("--lr auto", "0.1"), ("--lr 0.1", "0.1"), ("", "{lr}")])
-def test_the_flag_and_the_placeholder_need_each_other(workspace, flags, argument):
+def test_the_flag_and_the_placeholder_need_each_other_without_an_optimizer(workspace, flags, argument):
     assert (
         "{lr}"
         in compare(workspace, f"--modes sync {flags}", *workspace.write(SCRIPT), argument, code=2).stderr

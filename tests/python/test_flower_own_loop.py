@@ -100,6 +100,34 @@ def main(grid, context):
     sys.exit()
 """
 
+WAITING = """
+import os, time
+from flwr.app import Message, RecordDict
+from flwr.clientapp import ClientApp
+from flwr.serverapp import ServerApp
+
+client, server = ClientApp(), ServerApp()
+
+@client.train()
+def train(message, context):
+    deadline = time.monotonic() + 60
+    while not os.path.exists("pushed"):
+        assert time.monotonic() < deadline
+        time.sleep(0.01)
+    return Message(RecordDict(), reply_to=message)
+
+@server.main()
+def main(grid, context):
+    ids = grid.push_messages([Message(RecordDict(), 1, "train")])
+    assert not grid.pull_messages(ids)
+    open("pushed", "w").close()
+"""
+
+
+def test_pushing_returns_before_a_client_of_worker_0_has_replied(workspace):
+    start(workspace, "--workers 1", app=WAITING).finish()
+    assert (workspace.path / "pushed").exists()
+
 
 def test_an_own_loop_matches_flower_despite_dropouts_and_a_killed_worker(workspace):
     settings = {"app": OWN_LOOP, "strategy": "Adaptive()", "failures": "1:0 2:1"}

@@ -68,9 +68,10 @@ pub(crate) struct CompareFlags {
     pub(crate) server_lr: Option<f64>,
     /// Learning rates that --lr auto tries [default: 0.464, 1, 2.15 and 4.64 times the default of --lr]
     ///
-    /// If the best one is at either end, the grid is extended, up to three times. For a script, the default is 0.001,
-    /// 0.01 and 0.1, followed by 0.316 and 3.16 times the best of them. Without this flag, a script's other rows and
-    /// the later values of --vary start from an earlier result.
+    /// If the best one is at either end, the grid is extended, up to three times. For a script with {lr}, the default
+    /// is 0.001, 0.01 and 0.1, followed by 0.316 and 3.16 times the best of them. Without this flag, its other rows and
+    /// the later values of --vary start from an earlier result. For a script without {lr}, the values are factors for
+    /// its own learning rates, and 1 is always among them.
     #[arg(long, value_name = "LR,...", value_delimiter = ',', value_parser = values::positive_lr)]
     pub(crate) grid: Vec<f64>,
     /// Epochs per trial of --lr auto [default: a quarter of the budget, but at least one epoch of it]

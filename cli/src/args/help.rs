@@ -260,7 +260,8 @@ fn adapt(command: &str, flag: Arg) -> Arg {
                 "Learning rate, or auto to tune it for each mode [default: 0.1 for sgd]\n\nIn federated modes, this \
                  is the learning rate of the clients, who use sgd. In the others, the default is 0.01 for momentum, \
                  nesterov and adagrad, and 0.001 for rmsprop, adam and adamw, for any number of workers. For a \
-                 script, the value replaces {lr} in its arguments.",
+                 script, the value replaces {lr} in its arguments. Without {lr}, auto tunes a factor for the learning \
+                 rates of the script's own optimizers.",
             ),
         ("compare", "local_lr") => described(flag, "Learning rate of the clients [default: --lr]"),
         ("compare", "batch_size") => {

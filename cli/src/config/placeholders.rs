@@ -7,6 +7,8 @@ pub(crate) const LR: &str = "{lr}";
 pub(crate) const RUN: &str = "{run}";
 pub(crate) const SEED: &str = "{seed}";
 pub(crate) const WORKERS: &str = "{workers}";
+pub(crate) const PLACEHOLDER_HINT: &str =
+    "put {lr} in the script's arguments, as in `-- python train.py --lr {lr}`";
 /// The middle of the search for a script's learning rate, between the usual ones of Adam and of SGD.
 pub(crate) const SCRIPT_LR: f64 = 0.01;
 

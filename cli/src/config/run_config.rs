@@ -116,6 +116,8 @@ pub(crate) struct RunConfig {
     pub(crate) client_updates: Option<u64>,
     /// The learning rate in the script's command, and that command with its placeholder.
     pub(crate) script_lr: Option<(f64, Vec<String>)>,
+    /// In a comparison, the factor for the learning rates of a script without that placeholder.
+    pub(crate) lr_factor: Option<f64>,
     /// The node of each slot of `--hosts`, or of each rank under a scheduler. It is empty if they are unknown.
     pub(crate) nodes: Vec<u32>,
 }
@@ -194,6 +196,7 @@ impl RunConfig {
             budget: None,
             client_updates: None,
             script_lr: None,
+            lr_factor: None,
             nodes: Vec::new(),
         }
     }

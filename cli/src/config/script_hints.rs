@@ -47,18 +47,21 @@ impl ScriptHints {
         let hint = match self.entry_point {
             _ if self.calls_spawn => return self.replace_spawn(),
             EntryPoint::Unmodified => {
-                "check that the script steps a PyTorch optimizer or opens a process group, and does so in its \
-                 main process"
+                "Windlass looked for a step of a PyTorch optimizer, a process group and a call of Keras's `fit()`; \
+                 check that the script reaches one of these in its main process"
             }
             EntryPoint::Join => "check that the script reaches its call of `join()`",
             EntryPoint::TrainClients => "check that the script reaches its call of `train_clients()`",
-            EntryPoint::Keras => "call `fit()` with `windlass.keras.Share()` among its callbacks",
+            EntryPoint::Keras => {
+                "Windlass looked for a call of `fit()` with `windlass.keras.Share()` among its callbacks; add that, or \
+                 run the script with `python -m windlass`"
+            }
             EntryPoint::Flower => {
                 "check that the ServerApp starts a strategy or sends a message, and run the app with `windlass flower`"
             }
             EntryPoint::Unknown => {
                 "call windlass.torch.join, windlass.jax.join, windlass.join or windlass.train_clients, use the \
-                 windlass.keras.Share callback, or run a PyTorch script with `python -m windlass`"
+                 windlass.keras.Share callback, or run a PyTorch or Keras script with `python -m windlass`"
             }
         };
         hint.to_owned()

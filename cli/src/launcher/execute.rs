@@ -43,6 +43,7 @@ impl PreparedRun {
             Some(node) => node.lead(plan, directory)?,
             None => all_processes(plan)?,
         };
+        let scaled_lr = script.as_ref().map(|workers| workers.script.scaled_lr());
         let backend: Option<Arc<dyn EvalBackend>> = match &script {
             Some(script) => script.evaluator().map(|evaluator| Arc::new(evaluator) as _),
             None if options.evaluation == EvalTiming::Deferred => {
@@ -86,7 +87,8 @@ impl PreparedRun {
                 .script_lr
                 .as_ref()
                 .map_or_else(|| config.workload.command(), |(_, command)| command.clone()),
-            script_lr: config.script_lr.as_ref().map(|(lr, _)| *lr),
+            script_lr: config.script_lr.as_ref().map(|(lr, _)| *lr).or_else(|| *scaled_lr?.borrow()),
+            lr_factor: config.lr_factor,
             script_hash,
             init_from: config.init_from.as_ref().map(|path| path.display().to_string()),
             restarts: add_counts(outcome.restarts.of_workers(plan.cluster.workers), &earlier.restarts),

@@ -55,6 +55,8 @@ pub(crate) struct LaunchOptions {
     pub(crate) modules_file: Option<PathBuf>,
     /// As [`RunConfig::client_updates`](crate::config::RunConfig::client_updates).
     pub(crate) client_updates: Option<u64>,
+    /// As [`RunConfig::lr_factor`](crate::config::RunConfig::lr_factor).
+    pub(crate) lr_factor: Option<f64>,
     /// Whether the run is one of a series, as under `windlass compare`.
     pub(crate) is_compared: bool,
 }
@@ -95,6 +97,7 @@ impl LaunchOptions {
             cluster: None,
             modules_file: None,
             client_updates: None,
+            lr_factor: None,
             is_compared: false,
         }
     }

@@ -250,9 +250,12 @@ pub struct LauncherSummary {
     /// The name and the hardware of each host of `--hosts`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub hosts: Vec<(String, Machine)>,
-    /// The learning rate that replaced `{lr}` in the script's arguments.
+    /// The learning rate that replaced `{lr}` in the script's arguments, or the highest that `lr_factor` resulted in.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub script_lr: Option<f64>,
+    /// The factor by which a comparison has multiplied the learning rates of the script's optimizers.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lr_factor: Option<f64>,
     /// The script with its arguments, or the custom worker program.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub command: Vec<String>,

@@ -68,10 +68,17 @@ class ClientCalls:
             self._seeds = _random.draw_seeds()
         self._count = 0
         self._generators = Generators(functions)
+        # Whether this process only runs clients for a worker, and has no connection of its own.
+        self.is_detached = False
 
     @contextlib.contextmanager
     def client(self, *numbers: int) -> Iterator[None]:
         """Gives a call the random numbers of its client and round, and passes on the metrics it logs."""
+        if self.is_detached:
+            self._seed(*numbers)
+            with self._generators.reseeded(*numbers):
+                yield
+            return
         link = launcher_if_training()
         if link is None or (run := link.client) is None:
             yield
@@ -81,12 +88,7 @@ class ClientCalls:
             yield
             _opacus.check_seed()
             return
-        self._count += 1
-        # A script may create its generator during the first call.
-        if self._count <= 2:
-            self._generators.find()
-        _random.reseed(*self._seeds, 1, *numbers, has_gpus=may_use_gpus())
-        self._generators.reseed_keras(1, *numbers)
+        self._seed(*numbers)
         is_checked = link.size > 1 and self._count <= max(_agreement.STEPS)
         check = self._generators.recording_draws() if is_checked else contextlib.nullcontext()
         log = functools.partial(log_for_client, run)
@@ -95,6 +97,14 @@ class ClientCalls:
         _opacus.check_seed()
         if self._count in _agreement.STEPS:
             _agreement.compare(link)
+
+    def _seed(self, *numbers: int) -> None:
+        self._count += 1
+        # A script may create its generator during the first call.
+        if self._count <= 2:
+            self._generators.find()
+        _random.reseed(*self._seeds, 1, *numbers, has_gpus=may_use_gpus())
+        self._generators.reseed_keras(1, *numbers)
 
     def finish(self) -> None:
         """Makes all workers draw the same numbers again. Call this before leaving the run."""

@@ -126,6 +126,11 @@ class Launcher(Hello):
                 return self._write({"warning": text})
         print(f"warning: {text}", file=sys.stderr)
 
+    def report_lr(self, lr: float) -> None:
+        """Has the launcher record a learning rate that its factor has resulted in."""
+        with contextlib.suppress(OSError):
+            self._write({"lr": float(f"{lr:.6g}")})
+
     def report_obstacle(self, reason: str) -> None:
         """Has the launcher stop the run if this worker is lost, because a restart would change the result."""
         if self.recovers_exactly and not self.has_obstacle and os.getpid() == self._process:

@@ -62,6 +62,14 @@ def counts_batches() -> bool:
     return _bounds_of(next(loops, None)) is not None
 
 
+def epochs_left() -> int | None:
+    """Returns how often the loop around the script's loop over its batches will still run, if that shows."""
+    loops = (found for found in _running_loops() if not found[1].f_code.co_flags & inspect.CO_GENERATOR)
+    batches, _ = next(loops, (None, None))
+    is_over_loader = isinstance(batches, ast.For) and _bounds_of(batches) is None
+    return _iterations_left(*next(loops, (None, None))) if is_over_loader else None
+
+
 def loops_around(frame: FrameType) -> list[Loop]:
     """Returns the function's loops whose body it is running, from the innermost."""
     found = _repetitions_at(frame.f_code, frame.f_lineno)

@@ -115,6 +115,12 @@ def seed_unseeded_torch() -> None:
         _seed(_common_seed() if _late_torch_seed is None else _late_torch_seed, {"torch"} - _secret)
 
 
+def seed_tensorflow(tf: Any) -> None:
+    """Gives TensorFlow the run's seed when it is imported, so that all workers shuffle a dataset alike."""
+    if has_run_seed() and hasattr(tf, "random"):
+        tf.random.set_seed(_common_seed() % (1 << 30))
+
+
 def is_in_loader_process() -> bool:
     """Whether a DataLoader has started this process, and has seeded its generators."""
     data = sys.modules.get("torch.utils.data")

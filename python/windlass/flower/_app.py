@@ -57,7 +57,7 @@ class App:
                 f"{directory} is not a Flower app",
                 hint="pass a directory whose pyproject.toml has a [tool.flwr.app.components] table",
             ) from error
-        self.clients = clients
+        self.clients, self.arguments = clients, (directory, clients, overrides)
         self._run_config = _run_config(settings.get("config", {}), overrides)
         sys.path.insert(0, str(directory))
         set_task_identity()

@@ -1,11 +1,17 @@
 """Delivers the messages of a ServerApp that has its own loop or a `server_fn`.
 
 Such an app may have any number of models and rounds, so the servers hold no model, and only track the
-workers. Client C runs on worker C modulo the number of workers.
+workers. Client C runs on worker C modulo the number of workers. Worker 0 runs its clients in a second
+process, because they seed the global generators, which the ServerApp may be using at the same time.
 """
 
+import itertools
+import multiprocessing
 import threading
+from collections import Counter
 from collections.abc import Iterable
+from multiprocessing.process import BaseProcess
+from pathlib import Path
 
 import numpy as np
 from flwr.app import Message
@@ -14,10 +20,10 @@ from .._errors import note, refused
 from .._runtime._launcher import Launcher
 from .._state import _model_file, _random
 from .._strategies.base import STATE_DICT_FILE
-from .._windlass import Client
+from .._windlass import Client, WindlassError
 from . import _records
 from ._app import App
-from ._grid import LocalGrid
+from ._grid import NodeList, Outcomes
 from ._journal import Journal, wait_for
 from ._mailbox import Mailbox, Request
 from ._plan import PLAN_FILE
@@ -28,31 +34,44 @@ DECLARATION = {"has_own_loop": True}
 
 def serve(app: App, connection: Launcher) -> None:
     """Runs the clients of a worker other than rank 0, until the ServerApp has returned."""
-    mailbox, run = Mailbox(connection.directory), _join(app, connection)
+    run = _join(app, connection)
+    _answer(app, Mailbox(connection.directory), connection.rank)
+    app.calls.finish()
+    run.leave()
+
+
+def _serve_rank_0(arguments: tuple[Path, int, str], run_directory: Path) -> None:
+    app = App(*arguments)
+    app.calls.is_detached = True
+    _answer(app, Mailbox(run_directory), 0)
+
+
+def _answer(app: App, mailbox: Mailbox, rank: int) -> None:
+    parent = multiprocessing.parent_process()
 
     def poll() -> Request | bool:
-        return mailbox.next_request(connection.rank) or mailbox.is_closed()
+        return mailbox.next_request(rank) or mailbox.is_closed() or not (parent is None or parent.is_alive())
 
     while isinstance(request := wait_for(poll), Request):
         before = mailbox.rewind_state(request)
         reply, after = app.call_client(_message_of(request), before, request.number)
         if before or after:
             mailbox.write_state(request, after)
-        mailbox.reply(connection.rank, request, _records.encode_reply(reply, keeps_arrays=True))
-    app.calls.finish()
-    run.leave()
+        mailbox.reply(rank, request, _records.encode_reply(reply, keeps_arrays=True))
 
 
-class WorkerGrid(LocalGrid):
+class WorkerGrid(NodeList):
     """Rank 0's grid. It joins the run when the ServerApp first sends, and leaves at the end of a `with`."""
 
     _run: Client
+    _own_clients: BaseProcess
 
     def __init__(self, app: App, connection: Launcher) -> None:
-        super().__init__(app)
-        self._connection = connection
+        super().__init__(app.clients)
+        self._app, self._connection, self._outcomes = app, connection, Outcomes()
+        self._calls, self._ids = Counter[int](), itertools.count(1)
         self._journal, self._mailbox = Journal(connection.directory), Mailbox(connection.directory)
-        # The messages that other workers have yet to answer, without their content.
+        # The messages that the clients have yet to answer, without their content.
         self._pending: dict[str, Message] = {}
         self._sending = threading.Lock()
         self._accepts_messages = True
@@ -65,31 +84,27 @@ class WorkerGrid(LocalGrid):
         pass
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        if self.has_own_loop and (error is None or isinstance(error, SystemExit) and not error.code):
-            self._finish()
+        if not self.has_own_loop:
+            return
+        try:
+            if error is None or isinstance(error, SystemExit) and not error.code:
+                self._finish()
+        finally:
+            self._own_clients.kill()
 
     def reject_messages(self) -> None:
         """Reserves the workers for the rounds of the servers."""
         self._accepts_messages = False
 
     def push_messages(self, messages: Iterable[Message]) -> list[str]:
-        """Sends the other workers their messages, then runs this worker's clients. Returns the ids."""
+        """Sends messages, and returns their ids without waiting for any client."""
         messages = list(messages)
         with self._sending:
             if not self.has_own_loop:
                 self._begin()
             if messages and not self._calls:
                 _make_noise_unpredictable()
-            ids = [self._send(message) if self._rank_of(message) else None for message in messages]
-        return [sent or self._push(message) for sent, message in zip(ids, messages, strict=True)]
-
-    def deliver(self, message: Message) -> Message:
-        """Returns one client's reply, and leaves the ServerApp's random numbers unaffected."""
-        with self._delivering:
-            generators = _random.capture()
-            reply = super().deliver(message)
-            _random.restore(generators)
-        return reply
+            return [self._send(message) for message in messages]
 
     def _begin(self) -> None:
         if not self._accepts_messages:
@@ -100,6 +115,10 @@ class WorkerGrid(LocalGrid):
         self._check_is_new()
         self._journal.declare(DECLARATION)
         self._run = _join(self._app, self._connection)
+        self._own_clients = multiprocessing.get_context("spawn").Process(
+            target=_serve_rank_0, args=(self._app.arguments, self._connection.directory)
+        )
+        self._own_clients.start()
         self.has_own_loop = True
         note(
             "the app runs its own loop, so Windlass only delivers its messages: the run records no model, "
@@ -128,20 +147,23 @@ class WorkerGrid(LocalGrid):
 
     def _take_reply(self, message_id: str) -> Message | None:
         if message_id not in self._pending:
-            return super()._take_reply(message_id)
+            return None
         if (encoded := self._mailbox.take_reply(int(message_id))) is None:
+            if (code := self._own_clients.exitcode) is not None:
+                raise WindlassError(f"the process that runs the clients of worker 0 has exited with {code}")
             return None
         reply = _records.decode_reply(encoded, self._pending.pop(message_id))
-        self.outcomes.add(reply)
+        self._outcomes.add(reply)
         return reply
 
     def _finish(self) -> None:
         while self._pending:
             wait_for(lambda: self.pull_messages(list(self._pending)) or None)
-        self.outcomes.check()
+        self._outcomes.check()
         # The model file marks a run as complete. This one has no tensors, and replaces the placeholder.
         _model_file.write(self._connection.directory / STATE_DICT_FILE, {})
         self._mailbox.close()
+        self._own_clients.join()
         self._app.calls.finish()
         self._run.leave()
 

@@ -9,7 +9,7 @@ import keras
 from .. import _session
 from .._batches import Batch, deliver
 from .._errors import refused, warn
-from .._runtime import _partition
+from .._runtime import _partition, _private_files
 from .._runtime._launcher import launcher, world_size
 from .._session import session
 from .._state import _tree
@@ -19,6 +19,7 @@ from .._state._replica import Kind
 from .._strategies import Average, choose
 from . import _backends, _callbacks, _data, _internals, _metrics, _preprocessing, _validation
 from ._internals import replaced
+from ._learning_rate import LearningRates
 from ._loss import check_loss
 from ._pooling import Pooling
 from ._replica import KerasReplica
@@ -30,6 +31,8 @@ class Options(NamedTuple):
     batch_size: int
     evaluate: Callable[[Any], Any] | None
     local: Patterns
+    # The steps of the script's own process that each step stands for, if Windlass has partitioned its data.
+    pace: float = 1
 
 
 # Undoes the changes of the latest `fit` to its model. Callbacks do not learn that `fit` has raised an error.
@@ -42,7 +45,7 @@ def attach(options: Options) -> None:
     link, callbacks = launcher(), _internals.calling_list()
     if link is None or callbacks is None or isinstance(callbacks.callbacks[0], _First):
         return
-    if link.rank or link.is_evaluator:
+    if (link.rank or link.is_evaluator) and not _private_files.are_active():
         # Keras is iterating over this list, and the replaced callbacks must not get the model.
         callbacks.callbacks[:] = map(_callbacks.without_files, callbacks.callbacks)
     last = _Last(callbacks, options)
@@ -131,13 +134,15 @@ class _Fit:
         self._batch: Batch | None = None
         self._learning_rates: bytes | None = None
         self._trained_digest: str | None = None
-        self._has_stepped = False
+        self._has_stepped, self._epoch_steps = False, 0
+        self._lrs = LearningRates(self._replica.optimizers, options.pace)
+        self._changes.enter_context(self._lrs.adapted())
         self._change_model()
         self._resume(self._model._initial_epoch or fit["initial_epoch"], fit["epochs"])
         self._changes.enter_context(replaced(self._source.iterator, _enumerate_iterator=self._steps))
 
     def _join(self, options: Options, fit: Mapping[str, Any]) -> None:
-        batch_size, evaluate, local = options
+        batch_size, evaluate, local, _ = options
         link, model, earlier = launcher(), self._model, session.latest
         assert link is not None
         _backends.build(model, self._source.iterator._get_iterator)
@@ -221,7 +226,7 @@ class _Fit:
 
     def begin_epoch(self, epoch: int) -> None:
         self._loop.iteration, self._learning_rates = epoch, None
-        self._state["examples"] = 0
+        self._state["examples"] = self._epoch_steps = 0
         self._strategy.begin_iteration(self._loop)
 
     def _open_epoch(self, cursor: Cursor) -> _data.FitEpoch:
@@ -281,7 +286,7 @@ class _Fit:
     def end_step(self, logs: dict[str, Any]) -> None:
         strategy, replica = self._strategy, self._replica
         assert self._batch is not None
-        examples = self._batch.examples
+        examples, self._epoch_steps = self._batch.examples, self._epoch_steps + 1
         if isinstance(strategy, Average):
             _backends.end_step()
         if not self._has_stepped:
@@ -310,6 +315,7 @@ class _Fit:
         _metrics.average_training(self._strategy, logs, self._state["examples"])
         self.pooling.pool(logs)
         self._trained_digest = self._digest()
+        self._lrs.report(self._epoch_steps)
 
     def end_epoch(self) -> None:
         strategy, loop, stops = self._strategy, self._loop, bool(self._model.stop_training)

@@ -133,6 +133,11 @@ def mark_stepped(optimizer: Optimizer) -> None:
     vars(optimizer)["_opt_called"] = True
 
 
+def last_milestone(scheduler: Any) -> int:
+    """Returns the step at which a `SequentialLR` begins its last schedule."""
+    return max(scheduler._milestones, default=0)
+
+
 def step_attributes(optimizer: Optimizer, replacement: Callable[[Any], Any]) -> dict[str, Any]:
     """Returns the instance attributes that make `optimizer.step(closure)` call `replacement`."""
 

@@ -8,7 +8,7 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
 from .._session import Driver, session
-from . import _patches, _registry
+from . import _patches, _registry, _scaled_steps
 from ._exchange._events import TrainingEvents
 from ._steps import Closure, observe_optimizers
 
@@ -58,7 +58,18 @@ def install() -> None:
     _patches.BACKWARD.install(_backward)
     _patches.LOAD_STATE_DICT.install(_load_state_dict)
     _patches.LOADER_LENGTH.install(_loader_length)
-    observe_optimizers(lambda *args: driver().before_step(*args), lambda *args: driver().after_step(*args))
+    observe_optimizers(_before_step, _after_step)
+
+
+def _before_step(optimizer: Optimizer, closure: Closure | None) -> Closure | None:
+    closure = driver().before_step(optimizer, closure)
+    _scaled_steps.begin(optimizer)
+    return closure
+
+
+def _after_step(optimizer: Optimizer) -> None:
+    _scaled_steps.end(optimizer)
+    driver().after_step(optimizer)
 
 
 def _backward(backward: Callable[..., None], tensors: Any, *args: Any, **kwargs: Any) -> None:

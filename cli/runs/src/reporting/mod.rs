@@ -331,6 +331,7 @@ fn mode_result(row: &Row) -> ModeResult {
             .filter(|plan| plan.mode.local().is_some() && plan.study.is_none())
             .map(|plan| plan.clients.count.into()),
         rate: script_lr.or(plan.filter(|plan| !is_script_plan(plan)).map(lr)).unwrap_or(f64::NAN),
+        rate_factor: ended.and_then(|(_, summary)| summary.launcher.lr_factor),
         rate_was_chosen: row.has_own_lr,
         tuning: row.tuning.clone(),
         sweep_value: row.sweep_value.clone(),

@@ -327,6 +327,7 @@ impl List {
         self.add_some("script hash", summary.launcher.script_hash.as_ref());
         self.add_some("init-from", summary.launcher.init_from.as_ref());
         self.of(SettingKind::Training).add_some("script lr", summary.launcher.script_lr);
+        self.of(SettingKind::Training).add_some("lr factor", summary.launcher.lr_factor);
     }
 
     fn data(&mut self, plan: &Plan, data: &Data, clients: &Clients) {

@@ -15,6 +15,8 @@ use super::experiment::{Experiment, ExperimentResult, Sources, discard_if_edited
 use super::missing_metric;
 use super::setup::Setup;
 use crate::commands::independence::Independence;
+use crate::config::placeholders::PLACEHOLDER_HINT;
+use crate::launcher::script::{RejectedFlag, names_flag};
 use crate::launcher::signals::Interrupts;
 use crate::ui::format::time;
 
@@ -55,7 +57,7 @@ impl<'a> Runner<'a> {
     /// Runs an experiment, or reuses its result. A run that fails is a result too.
     ///
     /// # Errors
-    /// On an interruption, if the flags keep the first run from starting, if the script reports no metric, or if
+    /// On an interruption, if the first run fails as all others would, if the script reports no metric, or if
     /// the run cannot be compared with the others.
     pub(super) async fn run(&mut self, experiment: &Experiment, kind: Kind, label: &str) -> Outcome<Run> {
         let (began, mut leftovers) = (Instant::now(), self.independence.leftovers());
@@ -65,11 +67,7 @@ impl<'a> Runner<'a> {
         };
         let mut ended = match result {
             Ok(ended) => ended,
-            // If the very first run cannot start, the cause is usually common to all: a flag, or the data. A
-            // script, though, may support only some of the modes.
-            Err(failure)
-                if ends_series(&failure) || self.countdown.is_at_first_run() && failure.exit != Exit::Run =>
-            {
+            Err(failure) if ends_series(&failure) || self.prevents_every_start(&failure) => {
                 return Err(failure);
             }
             Err(failure) => {
@@ -88,6 +86,10 @@ impl<'a> Runner<'a> {
                 return Ok(Run::NotStarted { seed, status });
             }
         };
+        if let Some(mut failure) = ended.failure.take().filter(|failure| self.would_recur(failure)) {
+            failure.problem.hints.push("the other runs were not started, because they would fail too".into());
+            return Err(failure);
+        }
         if let Some(file) = self.sources.add(std::mem::take(&mut ended.sources)) {
             self.directories
                 .iter()
@@ -114,6 +116,22 @@ impl<'a> Runner<'a> {
         Ok(Run::Recorded(Box::new(record)))
     }
 
+    /// If the very first run cannot start, the cause is common to all: a flag, the data, or an error in the script.
+    /// A script, though, may support only some of the modes.
+    fn prevents_every_start(&self, failure: &Failure) -> bool {
+        let is_shared =
+            self.setup.is_script() && failure.kind.is_none() && !failure.error.is::<RejectedFlag>();
+        self.countdown.is_at_first_run() && (failure.exit != Exit::Run || is_shared)
+    }
+
+    /// Whether the very first run has failed in training, for a reason that no flag of another row would change.
+    fn would_recur(&self, failure: &Failure) -> bool {
+        let flags = &self.setup.flags;
+        let differs_only_by_mode = flags.vary.is_none() && flags.set.is_empty();
+        let is_of_script = failure.kind.is_none() && !names_flag(&failure.to_string());
+        self.countdown.is_at_first_run() && self.setup.is_script() && differs_only_by_mode && is_of_script
+    }
+
     fn read(&mut self, ended: &ExperimentResult) -> Outcome<RunRecord> {
         let mut record = RunRecord::read(&ended.directory)?;
         if ended.status != RunStatus::Completed {
@@ -125,6 +143,7 @@ impl<'a> Runner<'a> {
             self.independence.explain(reason);
         }
         if record.status == RunStatus::Completed && self.setup.is_script() {
+            check_scaled_lr(&record)?;
             match missing_metric::check(&record, self.setup) {
                 Ok(()) => self.has_seen_metric = true,
                 Err(failure) if self.has_seen_metric => {
@@ -134,6 +153,19 @@ impl<'a> Runner<'a> {
             }
         }
         Ok(record)
+    }
+}
+
+/// Fails if a run had a factor for its learning rates, and its script had none to multiply.
+fn check_scaled_lr(record: &RunRecord) -> Outcome<()> {
+    match record.summary.as_ref().map(|summary| &summary.launcher) {
+        Some(launcher) if launcher.lr_factor.is_some() && launcher.script_lr.is_none() => {
+            Err(Failure::usage(
+                "`--lr auto` found no learning rate of a PyTorch or Keras optimizer in the script",
+            )
+            .with_hint(PLACEHOLDER_HINT))
+        }
+        _ => Ok(()),
     }
 }
 

@@ -73,7 +73,8 @@ pub(super) struct Candidate {
 impl Candidate {
     /// The candidate in messages.
     pub(super) fn label(&self, lr: Option<f64>) -> String {
-        let lr = lr.map(|lr| format!(" at lr {lr}")).unwrap_or_default();
+        let times = if self.conditions.has_own_lr() { " factor" } else { "" };
+        let lr = lr.map(|lr| format!(" at lr{times} {lr}")).unwrap_or_default();
         let varied =
             self.varied.as_ref().map(|(flag, value)| format!(", {flag}={value}")).unwrap_or_default();
         format!("{}{lr}{varied}", self.name)
@@ -321,7 +322,7 @@ fn check_tuning(flags: &CompareFlags, given: &Given, groups: &[Group]) -> Outcom
             return Err(Failure::usage("`--grid-epochs` cannot be used with a script")
                 .with_hint("each trial runs the whole script"));
         }
-        if first.workload.script().is_some() && !first.has_lr_placeholder() {
+        if first.has_own_lr() && flag == "mode-lrs" {
             return Err(Failure::usage(format!("`--{flag}` cannot be used with a script"))
                 .with_hint("the script sets its own learning rate, unless its arguments have {lr}"));
         }

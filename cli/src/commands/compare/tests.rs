@@ -321,7 +321,7 @@ fn flags_that_would_have_no_effect_or_an_unfair_one_are_rejected() {
         ("--lr 0.1 -- script", "`--server-lr`"),
         ("--metric-pattern (1) -- script", "requires `--metric`"),
         ("--partition own -- script", "`--partition own`"),
-        ("--modes diloco --lr auto -- script", "put {lr} in"),
+        ("--lr auto --mode-lrs sync=0.1 -- script", "unless its arguments have {lr}"),
         ("--modes sync,diloco:5 --sync-every 9 -- script", "applies to none of the modes"),
         ("--modes fedavg,fedbuff --evaluate-every 9 -- script", "no known size"),
     ] {

@@ -62,7 +62,8 @@ fn schedule(setup: &Setup) -> Vec<(usize, Option<usize>)> {
         // The modes of a built-in model can have different optimizers.
         at_previous_value.or(earlier.first().filter(|_| setup.is_script())).copied()
     };
-    (0..order.len()).map(|at| (order[at], neighbor(at).filter(|_| setup.flags.grid.is_empty()))).collect()
+    let follows_neighbors = setup.flags.grid.is_empty() && !setup.groups[0].conditions.has_own_lr();
+    (0..order.len()).map(|at| (order[at], neighbor(at).filter(|_| follows_neighbors))).collect()
 }
 
 /// The number of trials that all searches usually take.
@@ -73,6 +74,7 @@ pub(super) fn expected_trials(setup: &Setup) -> usize {
 fn usual_trials(setup: &Setup, has_neighbor: bool) -> usize {
     match setup.flags.grid.len() {
         _ if has_neighbor => TRIALS_FROM_NEIGHBOR,
+        0 if setup.groups[0].conditions.has_own_lr() => TRIALS_FROM_NEIGHBOR,
         // The default grids are usually extended once, and a script's is then refined.
         0 => 5 + usize::from(setup.is_script()),
         given => given,
@@ -90,6 +92,10 @@ impl Tuner {
             let (start, coarse_step) = match neighbor.and_then(|other| tuned[other].as_ref()) {
                 Some(&Tuned { lr, score: Some(Score { metric, .. }), .. }) => {
                     (Start::Neighbor { lr, metric }, HALF)
+                }
+                // The script's author has already searched for a similar row.
+                _ if is_coarse && candidate.conditions.has_own_lr() => {
+                    (Start::Neighbor { lr: 1.0, metric: f64::MIN }, HALF)
                 }
                 _ => (Start::Grid(grid(setup, candidate)?), DECADE),
             };
@@ -161,9 +167,9 @@ impl Tuner {
         let (mut lr, score) = trials[best.unwrap_or(last)];
         if best.is_some() && has_failed {
             self.warnings.push(format!(
-                "The search for {row} ended early, because its trial at lr {} failed or timed out. Fix that, \
+                "The search for {row} ended early, because the trial of {} failed or timed out. Fix that, \
                  or choose other learning rates with `--grid`. [untuned-learning-rate]",
-                trials[last].0
+                candidate.label(Some(trials[last].0))
             ));
         } else if best.is_none() && !setup.is_script() {
             self.warnings.push(format!(
@@ -236,6 +242,7 @@ pub(super) fn grid(setup: &Setup, candidate: &Candidate) -> Outcome<Vec<f64>> {
     Ok(match candidate.conditions.untuned_lr(candidate.mode)?.filter(|_| setup.flags.grid.is_empty()) {
         Some(lr) if setup.is_script() => [-DECADE, 0.0, DECADE].map(|decades| shifted(lr, decades)).into(),
         Some(lr) => (-1..=2).map(|steps| shifted(lr, THIRD * f64::from(steps))).collect(),
+        None if candidate.conditions.has_own_lr() => sorted([&setup.flags.grid[..], &[1.0]].concat()),
         None => sorted(setup.flags.grid.clone()),
     })
 }

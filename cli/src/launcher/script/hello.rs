@@ -86,6 +86,9 @@ pub(super) struct Hello {
     pub(super) sends_parameters: bool,
     /// In federated modes without rounds, a limit on the updates of all clients together.
     client_updates: Option<u64>,
+    /// The factor for the script's learning rates, which every process of a worker reads from the excerpt.
+    #[serde(skip)]
+    lr_factor: Option<f64>,
     is_compared: bool,
     /// What torchrun would tell a process about its node and its restarts.
     local_rank: u32,
@@ -177,6 +180,7 @@ impl Hello {
             is_evaluator: false,
             sends_parameters: options.sends_parameters,
             client_updates: options.client_updates,
+            lr_factor: options.lr_factor,
             is_compared: options.is_compared,
             local_rank: local.index,
             local_size: local.count,
@@ -233,6 +237,7 @@ impl Hello {
             "is_site": self.is_site,
             "share": self.share,
             "averaging_obstacle": self.averaging_obstacle,
+            "lr_factor": self.lr_factor,
         });
         excerpt.to_string()
     }

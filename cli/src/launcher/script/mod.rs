@@ -44,7 +44,7 @@ use windlass_transport::Role;
 use windlass_worker::client::JoinOptions;
 use windlass_worker::loading::report_loading;
 
-use super::children::{Children, Program, name_of};
+use super::children::{Children, Exited, Program, name_of};
 use super::programs::find_installed;
 use super::rendezvous::Node;
 use super::signals::Interrupts;
@@ -71,6 +71,18 @@ const SEED_VARIABLE: &str = "WINDLASS_SEED";
 const WORKER_VARIABLE: &str = "WINDLASS_WORKER";
 /// The program that runs the processes of a worker with `--nproc-per-worker`.
 const OWN_PROGRAM: &str = "windlass";
+/// Workers that run into the same error exit within this time of each other.
+const SAME_ERROR_WITHIN: Duration = Duration::from_secs(3);
+
+/// The failure of a script that could not join because of a flag, and so may work with other flags.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct RejectedFlag(String);
+
+/// Whether a message names a flag of Windlass, which always has backticks.
+pub(crate) fn names_flag(message: &str) -> bool {
+    message.contains("`--")
+}
 
 /// A script, and the sockets through which its processes reach the launcher.
 #[derive(Debug)]
@@ -182,16 +194,39 @@ impl ScriptWorkers {
                 _ => break exited,
             }
         };
+        let exited = self.prefer_echoed(exited).await;
         // Dropping the other workers would leave the processes that they have started, as with `mp.spawn`.
         self.children.kill().await;
         let failure = match exited.status.success() {
             true => self.script.never_joined(),
             false => {
                 let message = format!("{} before the script joined the run", exited.message());
-                self.script.with_crash_hint(Failure::new(Exit::Run, message), exited.role)
+                let failure = match self.script.has_rejected_flag(exited.role) {
+                    true => Failure::of(Exit::Run, RejectedFlag(message)),
+                    false => Failure::new(Exit::Run, message),
+                };
+                self.script.with_crash_hint(failure, exited.role)
             }
         };
         Err(failure.with_details(exited.last_lines))
+    }
+
+    /// Returns the failure of worker 0 instead if that follows. Its error is in the terminal, and need not be repeated.
+    async fn prefer_echoed(&mut self, exited: Exited) -> Exited {
+        let first = Role::Worker(WorkerId(0));
+        if exited.role == first || exited.status.success() || !self.script.workers.contains(&WorkerId(0)) {
+            return exited;
+        }
+        let exit_of_first = async {
+            loop {
+                let next = self.children.next_exit().await;
+                if next.role == first {
+                    break next;
+                }
+            }
+        };
+        let echoed = tokio::time::timeout(SAME_ERROR_WITHIN, exit_of_first).await;
+        echoed.ok().filter(|echoed| !echoed.status.success()).unwrap_or(exited)
     }
 
     /// The process that evaluates the model, if the script has an evaluation function.
@@ -205,6 +240,14 @@ impl Script {
     pub(super) fn never_joined(&self) -> Failure {
         Failure::new(Exit::Run, "the script exited without joining the run")
             .with_hint(ScriptHints::new(&self.command).never_joined())
+    }
+
+    /// Whether the log of a failed process ends with Windlass's advice to change a flag.
+    fn has_rejected_flag(&self, role: Role) -> bool {
+        let log = fs::read(self.requests.log_of(role)).unwrap_or_default();
+        let log = String::from_utf8_lossy(&log);
+        let last_error = log.rsplit("Traceback (most recent call last)").next().unwrap_or_default();
+        last_error.contains("\nhint: ") && names_flag(last_error)
     }
 
     /// Sets the hint of a failed process, if its log shows why the script has not joined.
@@ -284,6 +327,11 @@ impl Script {
     /// The results of a script that was started to validate model files, once it has reported them.
     pub(super) fn take_validations(&self) -> Option<Vec<Validation>> {
         self.requests.validations.lock().take()
+    }
+
+    /// The highest learning rate that the run's factor has resulted in.
+    pub(super) fn scaled_lr(&self) -> tokio::sync::watch::Receiver<Option<f64>> {
+        self.requests.scaled_lr.subscribe()
     }
 
     pub(super) fn has_declared_model(&self) -> bool {

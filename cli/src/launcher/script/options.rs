@@ -28,6 +28,7 @@ pub(crate) struct ScriptOptions {
     pub(crate) overlap: OverlapRequest,
     pub(crate) modules_file: Option<PathBuf>,
     pub(crate) client_updates: Option<u64>,
+    pub(crate) lr_factor: Option<f64>,
     pub(crate) is_compared: bool,
     /// Whether the script is a site of a study, or is described for one. It then sees no other worker.
     pub(crate) is_site: bool,
@@ -53,6 +54,7 @@ impl ScriptOptions {
             overlap: launch.overlap,
             modules_file: launch.modules_file.clone(),
             client_updates: launch.client_updates,
+            lr_factor: launch.lr_factor,
             is_compared: launch.is_compared,
             ..Self::default()
         }

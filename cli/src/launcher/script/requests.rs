@@ -38,6 +38,8 @@ pub(super) enum Request {
     Validated(Vec<Validation>),
     /// From now on, a restart of the worker would change the result, for this reason.
     Obstacle(String),
+    /// The highest learning rate so far, after it was multiplied by the run's factor.
+    Lr(f64),
     /// The process is about to kill itself, and wants to be started again.
     Restart {
         start_over: bool,
@@ -56,6 +58,7 @@ pub(super) struct Requests {
     /// The model that was last declared.
     model: watch::Sender<Option<ModelSpec>>,
     pub(super) validations: Mutex<Option<Vec<Validation>>>,
+    pub(super) scaled_lr: watch::Sender<Option<f64>>,
 }
 
 #[derive(Debug, Default)]
@@ -79,8 +82,8 @@ impl Requests {
         let explained =
             restarts.saturating_mul(cluster.workers + cluster.servers).saturating_add(cluster.workers);
         let restarts_max = explained.saturating_add(SPARE_RESTARTS);
-        let (shown, processes, model, validations) = Default::default();
-        Self { setup, run: run.to_owned(), restarts_max, shown, processes, model, validations }
+        let (shown, processes, model, validations, scaled_lr) = Default::default();
+        Self { setup, run: run.to_owned(), restarts_max, shown, processes, model, validations, scaled_lr }
     }
 
     /// Records that a process is about to start.

@@ -231,6 +231,7 @@ impl<'a> Connection<'a> {
         (&mut self.stream).take(TEXT_BYTES_MAX as u64).read_until(b'\n', &mut line).await?;
         match serde_json::from_slice(&line) {
             Ok(Request::Warning(text)) => self.requests.on_warning(self.role, &text),
+            Ok(Request::Lr(lr)) => _ = self.requests.scaled_lr.send_replace(Some(lr)),
             Ok(Request::Validated(validations)) => {
                 *self.requests.validations.lock() = Some(validations);
                 self.write(&Answer::Recorded(true)).await?;

@@ -42,9 +42,8 @@ class BalancedEpoch(Epoch):
         self._pending = deque[int]()
         self._data = fetcher.load(self._claim())
 
-    @property
-    def first_indices(self) -> Indices:
-        """The examples of this worker's first batch."""
+    def first_indices(self, batches: int) -> Indices:
+        """Returns the examples of this worker's first batch. A loop that does not train gets no other."""
         return self._order[rank() % world_size()]
 
     def _claim(self) -> Iterator[Indices]:

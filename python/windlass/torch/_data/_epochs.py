@@ -91,11 +91,9 @@ class IndexEpoch(Epoch):
         self.steps, self._next = steps[skipped:], 0
         self._data = fetcher.load([step.data for step in self.steps])
 
-    @property
-    def first_indices(self) -> Indices:
-        """The examples of this worker's first batch."""
-        indices: Indices = self.steps[0].data
-        return indices
+    def first_indices(self, batches: int) -> Indices:
+        """Returns the examples of this worker's first batches."""
+        return np.concatenate([step.data for step in self.steps[:batches]])
 
     def may_have_next(self) -> bool:
         return self._next < len(self.steps)

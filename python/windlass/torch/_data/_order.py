@@ -14,6 +14,8 @@ from torch.utils.data import (
     RandomSampler,
     SequentialSampler,
     Subset,
+    SubsetRandomSampler,
+    WeightedRandomSampler,
 )
 
 from ..._errors import if_script_joins, note, refused, warn
@@ -26,6 +28,8 @@ from ._huggingface import node_split_of
 Indices = NDArray[np.int64]
 # A sampler with more indices than this is read as it goes, because it is probably meant to be endless.
 _LENGTH_MAX = 1 << 28
+# A worker whose examples have almost no weight gets a shorter epoch, after this many draws of one.
+_DRAWS_MAX = 100
 
 
 class Division(enum.Enum):
@@ -154,6 +158,9 @@ class Batching:
         )
         self._covers_dataset = is_plain and len(sampler) == length_of(loader.dataset)
         self.shuffles = type(sampler) is RandomSampler
+        # A worker can keep as many of the examples that such a sampler draws as `count` has announced.
+        self._replaces = type(sampler) in (RandomSampler, WeightedRandomSampler) and sampler.replacement
+        self._is_subset = type(sampler) is SubsetRandomSampler
         self._rows: Indices | None = None
 
     def draw(self) -> Order:
@@ -179,6 +186,8 @@ class Batching:
     def own(self, division: Division, epoch: int) -> Order:
         """Returns this worker's batches, without communicating."""
         rank, size, *_ = worker_info()
+        if division is Division.FIXED and self._replaces:
+            return self.regroup(self._draw_own())
         if division is not Division.SHARED:
             order = self.draw()
             is_kept = np.ones(len(order.indices), bool)
@@ -186,6 +195,24 @@ class Batching:
                 order, is_kept if division is Division.OWN else np.isin(order.indices, self.rows())
             )
         return self.common(epoch, slice(rank, None, size))
+
+    def _own_count(self) -> int | None:
+        """Returns this worker's examples per epoch in a fixed partition, if their number is constant."""
+        if self._covers_dataset:
+            return len(self.rows())
+        if self._is_subset:
+            return int(np.isin(as_array(self._batch_sampler.sampler.indices), self.rows()).sum())
+        if self._replaces:
+            return -(-len(self._batch_sampler.sampler) * len(self.rows()) // len(self._loader.dataset))  # type: ignore[arg-type]
+        return None
+
+    def _draw_own(self) -> Indices:
+        count, own = self._own_count() or 0, np.empty(0, np.int64)
+        for _ in range(_DRAWS_MAX):
+            drawn = self.draw().indices
+            if len(own := np.concatenate([own, drawn[np.isin(drawn, self.rows())]])) >= count:
+                break
+        return own[:count]
 
     def common(self, epoch: int, part: slice = slice(None)) -> Order:
         """Returns an order that all workers can compute, or a part of it."""
@@ -209,7 +236,7 @@ class Batching:
 
     def warn_if_count_varies(self, division: Division) -> None:
         """Called when the script asks for the result of `count`."""
-        if division is Division.FIXED and not self._covers_dataset and worker_info().clients > 1:
+        if division is Division.FIXED and self._own_count() is None and worker_info().clients > 1:
             warn(
                 "estimated-length",
                 "len(loader) is only an estimate, because each worker keeps just its own examples of those "
@@ -224,8 +251,8 @@ class Batching:
         if division is Division.OWN:
             return batches
         if division is Division.FIXED:
-            if self._covers_dataset:
-                return len(self.regroup(self.rows()))
+            if (examples := self._own_count()) is not None:
+                return len(self.regroup(np.arange(examples)))
             return -(-batches * len(self.rows()) // len(self._loader.dataset))  # type: ignore[arg-type]
         if averages:
             return batches // size if self.drops_last else -(-batches // size)

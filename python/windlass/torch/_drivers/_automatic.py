@@ -10,14 +10,14 @@ import torch
 from torch import nn
 from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.optim import Optimizer
-from torch.utils.data import DataLoader, RandomSampler
+from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SequentialSampler
 
 from ..._errors import refused, warn
-from ..._runtime import _torchrun
+from ..._runtime import _private_files, _torchrun
 from ..._runtime._launcher import launcher, worker_settings, world_size
 from .. import _compat, _patches, _registry, _validation
 from .._data._loader import PartitionedLoader
-from .._data._order import Division
+from .._data._order import Division, has_indices, length_of, sampler_of
 from .._exchange._events import TrainingEvents
 from .._exchange._training import Training
 from .._islands import _group, _sampling
@@ -85,14 +85,14 @@ class Automatic(Joined):
         """Returns this worker's number of batches if the loader is for training.
 
         Before the first step, that is known of no loader, although schedules are computed from their lengths.
-        A loader that shuffles is then taken to be for training.
+        A loader is then taken to be for training if it shuffles, or if it has a sampler and is the longest.
         """
         # A site has all of its data, and may yet turn out to be an island.
         if not _may_train(loader) or _awaits_process_group() or self._is_site and _group.size() == 1:
             return None
         partitioned, training = vars(loader).get(_ATTRIBUTE), self.training
         is_before_steps = training is None or not training.step_count or self._new_optimizers()
-        shuffles = _sampling.shuffles(loader) if is_island() else isinstance(loader.sampler, RandomSampler)
+        shuffles = _sampling.shuffles(loader) if is_island() else _looks_like_training(loader)
         if not (partitioned is not None and partitioned.has_trained or shuffles and is_before_steps):
             return None
         settings = worker_settings()
@@ -102,11 +102,18 @@ class Automatic(Joined):
         if partitioned.division is Division.OWN and not is_island() or not partitioned.has_indices:
             return None
         self.has_guessed_length = True
+        partitioned.has_told_length |= not partitioned.has_trained
         return partitioned.length_for_script(averages)
 
     def _before_forward(self, module: nn.Module, _: Any) -> None:
-        if torch.is_grad_enabled() and module.training and not torch.compiler.is_compiling():
+        if torch.compiler.is_compiling():
+            return
+        if torch.is_grad_enabled() and module.training:
             self.join_if_ready()
+        elif self.training is not None and module in self.training.replica.modules:
+            # If the script accumulates gradients, no step may follow its last batch.
+            for prefetch in self._prefetches():
+                prefetch.end_if_trained()
 
     def after_step(self, optimizer: Optimizer) -> None:
         if (training := self.training) is not None and training.nested_steps == 1:
@@ -165,6 +172,7 @@ class Automatic(Joined):
                 "and the names in model.safetensors start with `0.`, `1.` and so on",
                 hint="if that model is finished, delete its optimizer and scheduler before the next training",
             )
+        _private_files.begin_training()
         self.begin(self._request(modules, optimizers, loader, trainer))
         self._attach(trainer)
 
@@ -206,6 +214,22 @@ class Automatic(Joined):
 
 def _may_train(loader: DataLoader[Any]) -> bool:
     return torch.is_grad_enabled() and not hasattr(loader, "is_windlass_copy")
+
+
+def _looks_like_training(loader: DataLoader[Any]) -> bool:
+    if isinstance(sampler := sampler_of(loader), RandomSampler):
+        return True
+    is_in_order = isinstance(sampler, SequentialSampler) and type(loader.batch_sampler) is BatchSampler
+    if is_in_order or not has_indices(loader):
+        return False
+    # A validation set often has a `SubsetRandomSampler` too.
+    loaders = [other for other in _registry.live(DataLoader) if _may_train(other) and has_indices(other)]
+    return all(_examples_of(other) <= _examples_of(loader) for other in loaders)
+
+
+def _examples_of(loader: DataLoader[Any]) -> int:
+    is_regular = type(loader.batch_sampler) is BatchSampler
+    return length_of(sampler_of(loader) if is_regular else loader.dataset) or 0
 
 
 def _counterpart(loader: DataLoader[Any]) -> PartitionedLoader:

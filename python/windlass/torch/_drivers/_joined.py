@@ -9,6 +9,7 @@ from torch.optim import Optimizer
 from ..._runtime._launcher import launcher
 from .._data._loader import PartitionedLoader
 from .._exchange._events import TrainingEvents
+from .._exchange._prefetch import Prefetch
 from .._exchange._training import Training
 from .._islands._group import is_island
 from .._model._replica import TorchReplica
@@ -56,6 +57,8 @@ class Joined(TorchDriver):
         self.join_if_ready()
         if (training := self.training) is None:
             return run_backward()
+        for prefetch in self._prefetches():
+            prefetch.before_backward()
         training.backward(run_backward, roots, loss_of(roots))
         if isinstance(training, Training):
             training.manual_update_check.on_backward()
@@ -80,3 +83,9 @@ class Joined(TorchDriver):
             training.nested_steps -= 1
             if not training.nested_steps:
                 training.after_step(optimizer)
+                for prefetch in self._prefetches():
+                    prefetch.after_step()
+
+    def _prefetches(self) -> list[Prefetch]:
+        training = self.training
+        return [p for p in training.prefetches if not p.is_done] if isinstance(training, Training) else []

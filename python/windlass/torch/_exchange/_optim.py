@@ -9,6 +9,7 @@ from ..._errors import refused
 from ..._runtime._connection import ServerOptimizer
 from ..._state._conventions import conventions
 from ..._strategies.choice import use_updates
+from .. import _scaled_steps
 
 # For each class: the server optimizer's name, a map from its hyperparameters to PyTorch's names for them, and
 # the PyTorch options that the servers support only at these values.
@@ -127,4 +128,4 @@ class Hyperparameters:
                         f"the optimizer's {key} changed during training, but it is constant on the servers",
                         hint=use_updates(),
                     )
-        return lr
+        return _scaled_steps.lr_of(groups[0])

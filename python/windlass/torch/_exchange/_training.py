@@ -17,6 +17,7 @@ from .._steps import Closure, StepTracker
 from ._events import TrainingEvents
 from ._inputs import InputCheck
 from ._manual import ManualUpdateCheck
+from ._prefetch import Prefetch
 from ._schedules import Schedules
 
 
@@ -43,6 +44,8 @@ class Training(TrainingEvents):
         # The loaders whose latest batch has no gradient yet, and whether the script has loaded past one.
         self._unused: set[object] = set()
         self._has_read_ahead = False
+        # The epochs whose batches are loaded before the script trains on them.
+        self.prefetches: list[Prefetch] = []
 
     @property
     def step_count(self) -> int:
@@ -57,13 +60,19 @@ class Training(TrainingEvents):
         # PyTorch calls no hook after a step that has raised an exception.
         self.batches[loader], self.nested_steps = batch, 0
         self.steps.on_batch(batch.examples)
-        self._has_read_ahead |= loader in self._unused
+        self._has_read_ahead |= loader in self._unused and not self.prefetches
         self._unused.add(loader)
 
     def on_epoch_end(self, loader: object) -> None:
         """Called when the script has left a loader, or has reached its end."""
         self.batches.pop(loader, None)
         self._unused.discard(loader)
+
+    def end_prefetches(self) -> None:
+        """Called before the script's next epoch, or the end of its training."""
+        for prefetch in self.prefetches:
+            prefetch.end()
+        self.prefetches = [prefetch for prefetch in self.prefetches if not prefetch.is_done]
 
     def on_load(self, names: list[str]) -> None:
         self.manual_update_check.on_load()
@@ -135,6 +144,7 @@ class Training(TrainingEvents):
     def finish(self) -> None:
         self.input_check.stop()
         if not self.strategy.is_finished:
+            self.end_prefetches()
             self.manual_update_check.run()
             self.strategy.finish()
             if self.privacy is not None:

@@ -14,7 +14,7 @@ from ..._runtime._launcher import is_alone
 from ..._session import session
 from ..._state._table import Step
 from ..._strategies import Average
-from .. import _patches, _registry
+from .. import _patches, _registry, _scaled_steps
 from .._steps import Closure, observe_optimizers
 from ._row_gradients import RowGradients
 from ._row_optim import Group, choose_hint, modules_of, row_optimizer
@@ -105,7 +105,10 @@ def _steps_of(sharing: list[TableModule], optimizer: Optimizer, group: Group, sc
         _check_optimizer(module, optimizer, group)
         _check_optimizer_state(module, group)
     rows = gradients.current(proxy, 1 / scale)
-    return [Step(m.table, rows[m.slot], float(group["lr"] if m.lr is None else m.lr)) for m in sharing]
+    return [
+        Step(m.table, rows[m.slot], _scaled_steps.lr_of(group if m.lr is None else {"lr": m.lr}))
+        for m in sharing
+    ]
 
 
 def _check_run(modules: list[TableModule]) -> None:

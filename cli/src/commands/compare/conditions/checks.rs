@@ -6,9 +6,8 @@ use windlass_runs::ModeName;
 use super::modes::find_row;
 use super::{Conditions, is_lr};
 use crate::args::{CompareFlags, Flag, FlagSet, ModeSetting, ModeSpec};
+use crate::config::placeholders::PLACEHOLDER_HINT;
 use crate::config::rules::rule_of;
-
-const PLACEHOLDER_HINT: &str = "put {lr} in the script's arguments, as in `-- python train.py --lr {lr}`";
 
 impl Conditions {
     /// The error for a flag that does not apply to the workload, if that is the reason why it has no effect.
@@ -19,7 +18,7 @@ impl Conditions {
         if flag == Flag::Lr && self.workload.script().is_some() {
             return Err(Failure::usage("`--lr` cannot be used with a script that does not receive it")
                 .with_hint(format!(
-                    "{PLACEHOLDER_HINT}; `--server-lr` sets the servers' learning rate in federated modes"
+                    "pass `--lr auto`, or {PLACEHOLDER_HINT}; `--server-lr` sets the servers' learning rate in federated modes"
                 )));
         }
         self.modes
@@ -92,10 +91,6 @@ impl Conditions {
         if flags.has(Flag::Lr) && flags.has(Flag::LocalLr) {
             return Err(Failure::usage(format!("`--set` gives {mode} both `--lr` and `--local-lr`"))
                 .with_hint("both are the clients' learning rate; the servers' is `--server-lr`"));
-        }
-        if is_script && self.is_tuned(mode) && !self.has_lr_placeholder() {
-            return Err(Failure::usage("`--lr auto` cannot be used with a script that does not receive it")
-                .with_hint(PLACEHOLDER_HINT));
         }
         if self.has_lr_placeholder() && self.lr_flag(mode).is_none() {
             return Err(Failure::usage(format!(

@@ -138,6 +138,11 @@ impl Conditions {
         placeholders::has(self.workload.script().unwrap_or_default(), placeholders::LR)
     }
 
+    /// Whether the script sets its own learning rates, so that a search tries factors for them.
+    pub(crate) fn has_own_lr(&self) -> bool {
+        self.workload.script().is_some() && !self.has_lr_placeholder()
+    }
+
     /// Whether a mode's learning rate is tuned.
     pub(crate) fn is_tuned(&self, mode: ModeSpec) -> bool {
         self.lr_flag(mode) == Some(LearningRate::Auto)
@@ -149,7 +154,7 @@ impl Conditions {
     /// # Errors
     /// If a flag is invalid.
     pub(crate) fn untuned_lr(&self, mode: ModeSpec) -> Outcome<Option<f64>> {
-        if self.workload.script().is_some() && !self.has_lr_placeholder() {
+        if self.has_own_lr() {
             return Ok(None);
         }
         match self.lr_flag(mode) {
@@ -162,7 +167,8 @@ impl Conditions {
         }
     }
 
-    /// The run of one mode. `lr` is that of its gradient steps, as in [`Self::untuned_lr`].
+    /// The run of one mode. `lr` is that of its gradient steps, as in [`Self::untuned_lr`], or the factor for a
+    /// script's own.
     ///
     /// # Errors
     /// If a flag is invalid.
@@ -170,6 +176,7 @@ impl Conditions {
         let mut flags = self.flags_of(mode);
         let script_lr = lr.filter(|_| self.has_lr_placeholder());
         match lr {
+            _ if self.has_own_lr() => flags = flags.filter(|flag| flag != Flag::Lr || !self.is_tuned(mode)),
             Some(_) if script_lr.is_some() => flags = flags.filter(|flag| !is_lr(flag)),
             Some(lr) if mode.name.is_federated() => {
                 flags = flags.filter(|flag| flag != Flag::Lr);
@@ -179,7 +186,9 @@ impl Conditions {
             None => {}
         }
         flags.server_lr.into_iter().for_each(|lr| set_lr(&mut flags, lr));
-        self.config_of(mode, flags.filter(|flag| flag != Flag::ServerLr), script_lr)
+        let mut config = self.config_of(mode, flags.filter(|flag| flag != Flag::ServerLr), script_lr)?;
+        config.lr_factor = lr.filter(|_| self.has_own_lr());
+        Ok(config)
     }
 
     /// [`Self::config`] with the learning rate of [`Self::untuned_lr`].
@@ -373,9 +382,10 @@ impl Conditions {
                 false
             }
             Flag::ServerLr => {
-                mode.name.is_federated() || mode.name == ModeName::Diloco && self.has_lr_placeholder()
+                let is_lr_taken = self.has_lr_placeholder() || is_auto(&self.shared);
+                mode.name.is_federated() || mode.name == ModeName::Diloco && is_lr_taken
             }
-            Flag::Lr if self.has_lr_placeholder() => true,
+            Flag::Lr if self.has_lr_placeholder() || is_script && is_auto(set) => true,
             Flag::LocalLr => self.takes_local_lr(mode),
             // In a federated mode, this is the clients' learning rate, which a script sets itself.
             Flag::Lr if is_script && mode.name.is_federated() => false,
@@ -460,6 +470,10 @@ type Assign = fn(&mut TrainingFlags, u32);
 /// Whether a flag can be the learning rate of a mode's gradient steps.
 fn is_lr(flag: Flag) -> bool {
     matches!(flag, Flag::Lr | Flag::LocalLr)
+}
+
+fn is_auto(flags: &FlagSet) -> bool {
+    flags.values.optimization.lr == Some(LearningRate::Auto)
 }
 
 fn set_lr(flags: &mut FlagSet, lr: f64) {

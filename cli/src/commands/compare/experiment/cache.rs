@@ -53,9 +53,12 @@ impl Key {
         let flags = config
             .given
             .filter(|flag| [Flag::Seed, Flag::Metric].iter().all(|other| other.to_string() != flag));
-        let settings = json!({
+        let mut settings = json!({
             "command": config.workload.command(), "flags": flags, "draft": draft, "client_updates": config.client_updates
         });
+        if let Some(factor) = config.lr_factor {
+            settings["lr_factor"] = factor.into();
+        }
         let values = command.iter().filter_map(|word| Some(word.to_str()?.split_once('=')?.1.into()));
         let files = hash_files(command.iter().map(PathBuf::from).chain(values));
         let directory = std::env::current_dir().unwrap_or_default().to_string_lossy().into_owned();

@@ -58,6 +58,8 @@ pub(crate) struct ExperimentResult {
     /// Whether the run is from an earlier invocation.
     pub(crate) is_cached: bool,
     pub(super) sources: Sources,
+    /// Why the run has ended early, unless it is cached.
+    pub(super) failure: Option<Failure>,
 }
 
 impl Experiment {
@@ -105,6 +107,7 @@ impl Experiment {
                         status: record.ended,
                         is_cached: true,
                         sources: Sources::unchanged(record.sources),
+                        failure: None,
                     });
                 }
                 remark_once(
@@ -137,9 +140,14 @@ impl Experiment {
         if !matches!(status, RunStatus::Failed { .. }) {
             outdated.iter().try_for_each(|directory| set_state(directory, State::Discarded))?;
         }
-        match failure.filter(|failure| failure.kind == Some(FailureKind::CannotOverlap)) {
-            Some(failure) if overlap == OverlapRequest::IfPossible => Err(failure),
-            _ => Ok(ExperimentResult { directory, status, is_cached: false, sources }),
+        match failure {
+            Some(failure)
+                if failure.kind == Some(FailureKind::CannotOverlap)
+                    && overlap == OverlapRequest::IfPossible =>
+            {
+                Err(failure)
+            }
+            _ => Ok(ExperimentResult { directory, status, is_cached: false, sources, failure }),
         }
     }
 
@@ -215,6 +223,7 @@ impl Experiment {
             is_compared: true,
             evaluation: if can_defer { EvalTiming::Deferred } else { EvalTiming::Live },
             client_updates: self.config.client_updates,
+            lr_factor: self.config.lr_factor,
             quiet: true,
             json: false,
             started: SystemTime::now(),

@@ -1,0 +1,69 @@
+"""Stops an unedited script whose learning rate schedule counts the batches of all workers.
+
+A scheduler's *horizon* is the step at which its schedule ends. It is wrong only if the script's epochs would
+reach it in a single process, and end well before it on this worker.
+"""
+
+import math
+import weakref
+from collections.abc import Callable
+
+from torch.optim import lr_scheduler
+from torch.optim.lr_scheduler import LRScheduler
+
+from ..._errors import diagnostic, refused
+from ..._runtime._plain_loops import epochs_left
+from .. import _compat, _registry
+from .._exchange._training import Training
+
+# The complete epochs of each scheduler so far.
+_epochs = weakref.WeakKeyDictionary[LRScheduler, int]()
+
+
+def check_epoch(training: Training, whole: int, own: int) -> None:
+    """Called after an epoch of `own` batches, where a single process would have had `whole`."""
+    if whole <= own:
+        return
+    schedulers = [s for o in training.replica.state.optimizers() for s in _registry.schedulers_of(o)]
+    _epochs.update({scheduler: _epochs.get(scheduler, 0) + 1 for scheduler in schedulers})
+    progress = [(scheduler, _epochs[scheduler], scheduler.last_epoch) for scheduler in schedulers]
+
+    @diagnostic()
+    def check(left: int) -> None:
+        for scheduler, epochs, steps in progress:
+            # The script may have trained on since, or may step this scheduler once per epoch.
+            if scheduler.last_epoch <= steps + 1 and steps > epochs:
+                _check(scheduler, epochs + left, steps / epochs, whole, own)
+
+    if (left := epochs_left()) is not None:
+        check(left)
+    elif training.schedules is None:
+        training.strategy.check_schedules = lambda: check(0)
+
+
+def _check(scheduler: LRScheduler, epochs: int, steps_per_epoch: float, whole: int, own: int) -> None:
+    batches_per_step = max(round(own / steps_per_epoch), 1)
+    steps, single = round(epochs * steps_per_epoch), whole / batches_per_step
+    candidates = {epochs * math.floor(single), math.floor(epochs * single), epochs * math.ceil(single)}
+    # `len(dataset) // batch_size` omits the last batch.
+    candidates.add(epochs * ((whole - 1) // batches_per_step))
+    for horizon in sorted(candidates):
+        if horizon > steps + epochs and _ends_at(scheduler, horizon):
+            raise refused(
+                f"the script's {type(scheduler).__name__} ends after {horizon:,} steps, as one process would "
+                f"take, but each worker takes {steps:,}, so the learning rate would miss its final value",
+                hint="compute the schedule's length from len(loader) of a loader that shuffles, or divide it "
+                'by int(os.environ.get("WORLD_SIZE", 1))',
+            )
+
+
+def _ends_at(scheduler: LRScheduler, step: int) -> bool:
+    if isinstance(scheduler, lr_scheduler.SequentialLR):
+        return _ends_at(_compat.parts_of(scheduler)[-1], step - _compat.last_milestone(scheduler))
+    if isinstance(scheduler, lr_scheduler.LambdaLR):
+        return any(_is_zero_from(function, step) for function in scheduler.lr_lambdas)
+    return any(getattr(scheduler, name, None) == step for name in ("total_steps", "T_max", "total_iters"))
+
+
+def _is_zero_from(function: Callable[[int], float], step: int) -> bool:
+    return abs(function(step)) < 1e-12 < function(step - 1)
