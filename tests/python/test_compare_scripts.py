@@ -308,7 +308,7 @@ class Model(torch.nn.Linear):
         return {"loss": torch.nn.functional.mse_loss(super().forward(x), labels)}
 data = [{"x": a, "labels": b} for a, b in zip(x, y)]
 settings = transformers.TrainingArguments(
-    sys.argv[1], use_cpu=True, num_train_epochs=2, eval_strategy="epoch", learning_rate=0.1
+    sys.argv[1], num_train_epochs=2, eval_strategy="epoch", learning_rate=0.1
 )
 transformers.Trainer(Model(4, 1), settings, train_dataset=data, eval_dataset=data).train()
 """,

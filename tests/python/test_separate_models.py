@@ -84,7 +84,7 @@ CORRECT = {
 def test_ranks_that_never_exchange_gradients_fail(workspace, case):
     setup, end = SEPARATE[case]
     errors = ranks.train(workspace, SCRIPT.format(setup=setup, end=end), code=5).stderr
-    assert "never exchanged" in errors and "use_cpu=True" in errors
+    assert "never exchanged" in errors and "DistributedDataParallel" in errors
     assert not (workspace.path / "run/model.safetensors").exists()
 
 

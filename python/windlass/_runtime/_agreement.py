@@ -229,8 +229,7 @@ def _differences(link: Launcher, own: dict[str, Any], first: dict[str, Any]) -> 
         yield Difference(
             _ERROR,
             f"{worker} and worker 0 never exchanged gradients, so each has trained a model of its own",
-            "wrap the model in DistributedDataParallel, also on CPUs, and call the wrapper; for a Hugging "
-            "Face Trainer without GPUs, pass use_cpu=True to TrainingArguments",
+            "wrap the model in DistributedDataParallel, also on CPUs, and call the wrapper",
         )
     if any(ours == theirs for ours, theirs in pairs("batches")):
         yield identical_batches()

@@ -1,6 +1,7 @@
 """Adapts the `Trainer` of Hugging Face Transformers."""
 
 import copy
+import os
 import sys
 import traceback
 import weakref
@@ -29,7 +30,7 @@ class TransformersAdapter(TrainerAdapter):
 
     modules = ("transformers.trainer",)
     name = "The Trainer of Transformers"
-    process_group_hint = "without GPUs, pass use_cpu=True to TrainingArguments"
+    process_group_hint = "without GPUs, unset ACCELERATE_USE_CPU, or pass use_cpu=True to TrainingArguments"
 
     def is_evaluating(self) -> bool:
         # The trainer has no flag for this, and reads its evaluation data with gradients enabled.
@@ -79,6 +80,13 @@ def install() -> None:
 
     after_import("transformers.trainer_callback", patch)
     after_import("transformers.trainer", _uncouple)
+    after_import("accelerate.state", _use_cpu)
+
+
+def _use_cpu(_: ModuleType) -> None:
+    """Without a GPU, Accelerate ignores the other ranks unless it is told to use the CPU."""
+    if "RANK" in os.environ and not getattr(torch, "accelerator", torch.cuda).is_available():
+        os.environ.setdefault("ACCELERATE_USE_CPU", "true")
 
 
 def _uncouple(module: ModuleType) -> None:
