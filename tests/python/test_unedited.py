@@ -6,6 +6,7 @@ import textwrap
 
 import numpy as np
 import pytest
+from test_last_step import COMMON, LIGHTNING, TRANSFORMERS, slow
 from workspace import requires
 
 pytestmark = [pytest.mark.ci, requires("torch")]
@@ -119,6 +120,25 @@ def test_one_worker_runs_a_loop_that_only_it_can(workspace):
     source = "for batch in list(loader):\n    step(*batch)\nresult(model.weight.tolist())"
     done = launch(workspace, source, "--workers 1")
     assert results(done.stdout) == results(workspace.run(*write(workspace, source)).stdout)
+
+
+AUGMENTED = """
+import random, numpy as np
+def augment(rows):
+    inputs, targets = default_collate(rows)
+    return inputs + torch.rand(4) + random.random() + np.random.rand(), targets
+for generator in None, torch.Generator().manual_seed(1):
+    loader = DataLoader(data, 25, True, num_workers=1, collate_fn=augment, generator=generator)
+    for epoch in range(2):
+        for batch in loader:
+            step(*batch)
+    result(model.weight.tolist())
+"""
+
+
+def test_one_worker_augments_in_the_processes_of_its_loader_like_plain_python(workspace):
+    done = launch(workspace, AUGMENTED, "--workers 1")
+    assert results(done.stdout) == results(workspace.run(*write(workspace, AUGMENTED)).stdout)
 
 
 SCHEDULE = """
@@ -243,6 +263,24 @@ def test_a_factor_equals_scaling_every_learning_rate_in_the_script(workspace):
     for scale in 1, factor:
         plain = workspace.run(*write(workspace, GROUPS), env={"SCALE": str(scale), "BATCH": "16"})
         assert trials[scale] == pytest.approx(float(plain.stdout.split()[-1]), rel=1e-4)
+
+
+@slow
+@pytest.mark.parametrize(
+    "source",
+    [
+        pytest.param(TRANSFORMERS, marks=requires("transformers"), id="transformers"),
+        pytest.param(LIGHTNING, marks=requires("lightning"), id="lightning"),
+    ],
+)
+def test_a_factor_scales_the_steps_of_a_trainer(workspace, source):
+    # Without a factor, every weight ends at 1.
+    save = "def save(weights):\n    print('val loss', 1 + (weights.mean().item() - 3) ** 2)\n"
+    compare(workspace, COMMON + save + source, "--modes sync --no-baselines --lr auto")
+    (row,) = workspace.json("out/report.json")["modes"]
+    trials = dict(row["tuning"]["trials"])
+    assert row["rate"] == row["rate_factor"] > 1 and 1 in trials
+    assert trials == pytest.approx({factor: 1 + (factor - 3) ** 2 for factor in trials}, rel=1e-4)
 
 
 @pytest.mark.parametrize("steps", [0, 3])

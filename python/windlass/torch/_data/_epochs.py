@@ -51,10 +51,15 @@ class Fetcher:
         """
         if not self._has_workers:
             generator = None if is_repeated else self._original.generator
+            state = (generator or torch.default_generator).get_state()
             seed = torch.empty((), dtype=torch.int64).random_(generator=generator)
             # A DataLoader draws on the default device.
             self._copy.generator = PrivateGenerator(seed.device)
-            self._copy.generator.manual_seed(int(seed) ^ rank())
+            if rank() == 0 and seed.is_cpu:
+                # The copy draws the same seed, so one worker augments its examples like a single process.
+                self._copy.generator.set_state(state)
+            else:
+                self._copy.generator.manual_seed(int(seed) ^ rank())
         self._has_workers = self._original.persistent_workers
 
     def load(self, batches: Iterable[Indices]) -> Iterator[Any]:
