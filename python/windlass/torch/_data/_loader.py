@@ -37,6 +37,9 @@ from ._stream import Stream
 class PartitionedLoader:
     """A loader that yields this worker's batches while the script trains, and all batches otherwise."""
 
+    # Whether batches that the script loads early wait in a queue until it trains on them.
+    queues_prefetched = True
+
     def __init__(self, loader: Any, partition: bool, labels: Any, is_federated: bool) -> None:
         self.original = loader
         self.division = self._choose_division(partition, is_federated)
@@ -332,12 +335,13 @@ class _TrainingEpoch:
     def batches(self) -> Generator[Any, None, None]:
         """Yields the script's batches."""
         self._training.end_prefetches()
-        delivery = self._deliver()
+        delivery, may_queue = self._deliver(), self._loader.queues_prefetched
         with contextlib.ExitStack() as cleanup:
             cleanup.callback(delivery.close)
             for batch in delivery:
                 self._loaded += 1
-                if self._loaded == 1 and threading.current_thread() is not threading.main_thread():
+                may_queue &= self._loaded == 1
+                if may_queue and threading.current_thread() is not threading.main_thread():
                     # The script may train before this thread asks again.
                     prefetch = self._begin_prefetch(delivery)
                     cleanup.callback(prefetch.close)
@@ -346,7 +350,7 @@ class _TrainingEpoch:
                     yield batch.data
                     if self._cursor is not None and self._cursor.has_trained:
                         continue
-                    if self._loaded > 1 or not may_read_ahead():
+                    if not (may_queue and may_read_ahead()):
                         if self._may_get_all:
                             break
                         continue

@@ -51,6 +51,9 @@ class IslandLoader(PartitionedLoader):
     loader.
     """
 
+    # `IslandTraining` postpones the end of an epoch for all processes instead.
+    queues_prefetched = False
+
     def __init__(self, loader: Any, partition: bool, labels: Any) -> None:
         super().__init__(loader, partition, labels, worker_settings()["mode"].startswith("fed"))
         self._labels, self._processes, self._is_compared = labels, _group.size(), False
