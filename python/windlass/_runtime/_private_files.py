@@ -29,7 +29,9 @@ from ._sources import user_modules
 Function = Callable[..., Any]
 
 # A script that can tell the workers apart decides for itself which of them writes a file.
-_KNOWS_RANKS = re.compile(rb"""["'](LOCAL_)?RANK["']|init_process_group|(import|from)\s+windlass\b""")
+_KNOWS_RANKS = re.compile(
+    rb"""["'](LOCAL_)?RANK["']|init_process_group|(from|import([\w. ]+,)*)\s*\bwindlass\b"""
+)
 # The functions that open a path in native code: the module, the name, the position and the keyword of the
 # path, and the mode. The mode of `h5py.File` is its next argument.
 _NATIVE = [
