@@ -171,7 +171,8 @@ def test_uploads_for_evaluations_are_not_training_traffic(workspace):
 
 def test_a_comparison_in_which_every_run_fails_is_an_error(workspace):
     script = workspace.write(FEDERATED.replace("return [", "return [1 / 0 + "))
-    command = "windlass compare --modes fedavg,fedbuff --out out --".split()
+    # With `--set`, the first failure does not stop the comparison.
+    command = "windlass compare --modes fedavg,fedbuff --set fedavg:servers=1 --out out --".split()
     assert "every run of the comparison has failed" in workspace.run(*command, *script, code=5).stderr
     assert len(workspace.json("out/report.json")["modes"]) == 2
 

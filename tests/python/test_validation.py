@@ -184,9 +184,10 @@ def test_keras_workers_that_do_not_wait_report_only_the_means_of_their_parts(wor
     first, second = (validations(workspace, worker) for worker in (0, 1))
     assert len(first) == len(second) == 4
     for events, examples in (first, 79), (second, 21):
-        for event in events[:2]:
-            assert (event["pooled"], event["examples"]) == (False, examples)
-            assert event["metrics"].keys() == {"val_loss", "val_accuracy"}
+        assert (events[0]["pooled"], events[0]["examples"]) == (False, examples)
+        assert events[0]["metrics"].keys() == {"val_loss", "val_accuracy"}
+        # The workers wait for each other after their last epoch.
+        assert (events[1]["pooled"], events[1]["examples"]) == (True, 100)
     # The later worker knows that both have the whole set.
     assert any(event["pooled"] and "val_auc" in event["metrics"] for event in (first[3], second[3]))
 

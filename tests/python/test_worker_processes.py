@@ -72,6 +72,7 @@ def test_workers_and_the_evaluator_get_the_variables_of_torchrun(workspace):
     everyone = environments(workspace.path)
     settings = {"size": 3, "seed": 7, "partition": "iid", "clients": 3}
     settings |= {"mode": "sync", "is_site": False, "share": None, "averaging_obstacle": None}
+    settings |= {"lr_factor": None}
     for gpus, rank in ("0,1", 0), ("2,3", 1), ("4,5", 2), ("6,7", 0):
         pair = [found for found in everyone if found["CUDA_VISIBLE_DEVICES"] == gpus]
         assert sorted(found["RANK"] + found["LOCAL_RANK"] + found["ROLE_RANK"] for found in pair) == [
