@@ -64,10 +64,13 @@ impl Search {
         let metrics = || trials.iter().filter_map(|trial| Some(trial.1?.metric));
         let (worst, top) = (metrics().fold(f64::MAX, f64::min), metrics().fold(f64::MIN, f64::max));
         let is_tied = trials.iter().all(|trial| trial.1 == trials[0].1);
+        let has_one_metric = top == worst && metrics().count() == trials.len();
         match self.start {
             // Equal results do not show the direction.
             Start::Grid(_) if is_tied && below <= above => down,
             Start::Grid(_) if is_tied => up,
+            // If only the loss differs, the model may have learned nothing yet.
+            Start::Neighbor { .. } if has_one_metric && below > 0 && above == 0 => up,
             _ if best == lowest => down,
             // Where this row collapses to guessing, only noise tells its trials apart.
             Start::Neighbor { metric, .. } if best != highest && top - worst < (metric - top) / 10.0 => down,
@@ -130,6 +133,16 @@ mod tests {
         assert_eq!(run(&warm(1.0), |lr| Some(if lr == 0.0316 { 0.0 } else { guessing(lr) })).0, Some(0.0316));
         assert_eq!(run(&cold(), |lr| Some(if lr == 10.0 { 0.9 } else { 0.1 })).0, Some(10.0));
         assert_eq!([run(&cold(), |_| None), run(&warm(1.0), |_| Some(0.0))], [(None, 6), (Some(1.0), 3)]);
+    }
+
+    #[test]
+    fn a_search_looks_upward_even_if_a_model_that_learns_nothing_has_a_better_loss_below() {
+        let (search, mut trials) = (warm(1.0), Vec::<Trial>::new());
+        while let Some(lr) = search.next(&trials) {
+            let metric = if lr == 3.16 { 0.9 } else { 0.3 };
+            trials.push((lr, Some(Score { speed: None, metric, fit: Some(-lr) })));
+        }
+        assert_eq!(Vec::from_iter(trials.iter().map(|trial| trial.0)), [1.0, 0.316, 3.16, 10.0]);
     }
 
     #[test]
