@@ -345,3 +345,18 @@ def test_a_trainer_s_validation_is_that_of_the_model_on_the_whole_set(workspace,
         errors = data["x"].numpy() @ weight.reshape(4, 1) + bias - data["y"].numpy()
         assert [point["gradient_evaluations"] for point in run["curve"]] == [32, 64]
         assert run["at_end"]["loss"] == pytest.approx((errors**2).mean(), rel=1e-4)
+
+
+@requires("lightning")
+def test_one_worker_of_lightning_shuffles_like_a_plain_run(workspace):
+    source = TRAINERS["lightning"].replace("devices=2", "devices=1").replace(", 4)\n", ", 4, shuffle=True)\n")
+    source += "print('RESULT', trainer.lightning_module.linear.weight.tolist())\n"
+    python, script = workspace.write(DATA + source)
+    words = f"windlass compare --out out --modes sync --workers 1 --no-baselines -- {python} -m windlass"
+    workspace.run(*words.split(), script, env=ranks.ENVIRONMENT)
+    (log,) = workspace.path.glob("out/runs/*/logs/worker-0.log")
+    assert (
+        workspace.run(python, script).stdout.partition("RESULT")[2]
+        == log.read_text().partition("RESULT")[2]
+        != ""
+    )

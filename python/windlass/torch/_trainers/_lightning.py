@@ -212,4 +212,7 @@ def _create_trainer(create: Function, trainer: Any, *args: Any, **kwargs: Any) -
         if changed := [f"{n}={value!r}" for n, value in fitted.items() if kwargs.get(n, value) != value]:
             note(f"Lightning's Trainer gets {', '.join(changed)}, to match the workers of this run")
         kwargs |= fitted
+        if link.size == 1 and strategy == "auto":
+            # The baseline shuffles its data like a plain run.
+            kwargs["use_distributed_sampler"] = False
     create(trainer, *args, **kwargs)
