@@ -304,7 +304,8 @@ trainer.fit(Model(), loader, loader)
     "transformers": """
 import sys, transformers
 class Model(torch.nn.Linear):
-    def forward(self, x, labels):
+    # Like BERT's classifiers, it accepts `num_items_in_batch` and ignores it.
+    def forward(self, x, labels, **kwargs):
         return {"loss": torch.nn.functional.mse_loss(super().forward(x), labels)}
 data = [{"x": a, "labels": b} for a, b in zip(x, y)]
 settings = transformers.TrainingArguments(

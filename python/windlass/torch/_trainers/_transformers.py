@@ -1,5 +1,6 @@
 """Adapts the `Trainer` of Hugging Face Transformers."""
 
+import contextlib
 import copy
 import os
 import sys
@@ -80,6 +81,7 @@ def install() -> None:
 
     after_import("transformers.trainer_callback", patch)
     after_import("transformers.trainer", _uncouple)
+    after_import("transformers.trainer", _evaluate_like_one_process)
     after_import("accelerate.state", _use_cpu)
 
 
@@ -87,6 +89,22 @@ def _use_cpu(_: ModuleType) -> None:
     """Without a GPU, Accelerate ignores the other ranks unless it is told to use the CPU."""
     if "RANK" in os.environ and not getattr(torch, "accelerator", torch.cuda).is_available():
         os.environ.setdefault("ACCELERATE_USE_CPU", "true")
+
+
+def _evaluate_like_one_process(module: ModuleType) -> None:
+    """If a model ignores `num_items_in_batch`, a trainer multiplies its loss by the number of ranks."""
+
+    def evaluate(run: Function, trainer: Any, *args: Any, **kwargs: Any) -> Any:
+        with _counting_own_tokens(trainer):
+            return run(trainer, *args, **kwargs)
+
+    Patch(module.Trainer, "evaluation_loop").install(evaluate)
+
+
+def _counting_own_tokens(trainer: Any) -> contextlib.AbstractContextManager[Any]:
+    if not hasattr(trainer.args, "average_tokens_across_devices"):
+        return contextlib.nullcontext()
+    return replaced(trainer.args, average_tokens_across_devices=False)
 
 
 def _uncouple(module: ModuleType) -> None:
@@ -107,12 +125,10 @@ def _uncouple(module: ModuleType) -> None:
             store(trainer)
 
     def train(run: Function, trainer: Any, *args: Any, **kwargs: Any) -> Any:
-        if not (
-            session.driver.has_local_gradients and hasattr(trainer.args, "average_tokens_across_devices")
-        ):
+        if not session.driver.has_local_gradients:
             return run(trainer, *args, **kwargs)
         # A gradient that is not averaged belongs to this rank's tokens alone.
-        with replaced(trainer.args, average_tokens_across_devices=False):
+        with _counting_own_tokens(trainer):
             return run(trainer, *args, **kwargs)
 
     # Transformers 5 has made a function of the method.
