@@ -227,6 +227,20 @@ def test_every_worker_reads_back_its_files_and_those_of_rank_0_remain(workspace,
     assert not list(workspace.path.glob("run/*.files"))
 
 
+@requires("tensorboard")
+def test_tensorboard_gets_the_events_of_one_process(workspace):
+    source = """
+    from torch.utils.tensorboard import SummaryWriter
+    with SummaryWriter("board") as writer:
+        for number, batch in enumerate(loader):
+            step(*batch)
+            writer.add_scalar("steps", number, number)
+    """
+    launch(workspace, source)
+    (events,) = (workspace.path / "board").iterdir()
+    assert events.read_bytes().count(b"steps") == 7
+
+
 def test_a_script_that_reads_its_rank_writes_on_every_worker(workspace):
     launch(workspace, "for batch in loader: step(*batch)\nopen('rank-' + os.environ['RANK'], 'w').close()")
     assert len(list(workspace.path.glob("rank-*"))) == 2

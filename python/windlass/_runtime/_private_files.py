@@ -80,6 +80,8 @@ def install(link: Launcher) -> None:
     for module, name, *argument in _NATIVE:
         after_import(module, functools.partial(_patch, name=name, handler=_redirecting(*argument)))  # type: ignore[arg-type]
     after_import("h5py", lambda h5py: _patch(h5py.File, "__init__", _open_hdf5))
+    for module in "tensorboard.summary.writer.event_file_writer", "tensorboardX.event_file_writer":
+        after_import(module, lambda writers: _patch(writers.EventFileWriter, "__init__", _open_events))
 
 
 def are_active() -> bool:
@@ -179,6 +181,13 @@ def _open(open_file: Function, file: Any, mode: str = "r", *args: Any, **kwargs:
 
 def _open_hdf5(create: Function, file: Any, name: Any, mode: str = "r", *args: Any, **kwargs: Any) -> None:
     create(file, _resolve(name, mode), mode, *args, **kwargs)
+
+
+def _open_events(create: Function, writer: Any, logdir: Any, *args: Any, **kwargs: Any) -> None:
+    """TensorBoard names a file after its process, and creates it before the training."""
+    if _copies is not None and _is_for_one_process() and (real := _copies.followed(logdir)) is not None:
+        logdir = os.path.dirname(_copies.open(f"{real}/events", "w"))
+    create(writer, logdir, *args, **kwargs)
 
 
 def _while_training(paths: int, replacement: Function) -> Function:

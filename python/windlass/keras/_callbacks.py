@@ -7,6 +7,7 @@ from typing import Any
 import keras
 import numpy as np
 
+from .._runtime import _private_files
 from .._runtime._launcher import world_size
 from .._state import _objects
 
@@ -27,6 +28,11 @@ _SCALARS = (type(None), bool, int, float, str, np.number, np.bool_)
 
 def without_files(callback: Any) -> Any:
     """Returns the callback for a process that must not write files. Its decisions stay the same."""
+    # These write in native code.
+    if isinstance(callback, (_callbacks.TensorBoard, getattr(_callbacks, "OrbaxCheckpoint", ()))):
+        return _callbacks.Callback()
+    if _private_files.are_active():
+        return callback
     if isinstance(callback, _callbacks.ModelCheckpoint):
         callback._save_model = lambda epoch, batch, logs: callback._should_save_model(epoch, batch, logs, "")
         callback.verbose = 0
@@ -34,8 +40,6 @@ def without_files(callback: Any) -> Any:
         callback._save_model, callback.delete_checkpoint = lambda: None, False
     elif isinstance(callback, _callbacks.CSVLogger):
         callback.filename = os.devnull
-    elif isinstance(callback, (_callbacks.TensorBoard, getattr(_callbacks, "OrbaxCheckpoint", ()))):
-        return _callbacks.Callback()
     return callback
 
 

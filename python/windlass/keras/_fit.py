@@ -9,7 +9,7 @@ import keras
 from .. import _session
 from .._batches import Batch, deliver
 from .._errors import refused, warn
-from .._runtime import _partition, _private_files
+from .._runtime import _partition
 from .._runtime._launcher import launcher, world_size
 from .._session import session
 from .._state import _tree
@@ -45,7 +45,7 @@ def attach(options: Options) -> None:
     link, callbacks = launcher(), _internals.calling_list()
     if link is None or callbacks is None or isinstance(callbacks.callbacks[0], _First):
         return
-    if (link.rank or link.is_evaluator) and not _private_files.are_active():
+    if link.rank or link.is_evaluator:
         # Keras is iterating over this list, and the replaced callbacks must not get the model.
         callbacks.callbacks[:] = map(_callbacks.without_files, callbacks.callbacks)
     last = _Last(callbacks, options)
