@@ -3,7 +3,7 @@
 #   docker build --tag windlass .
 #   docker run --rm windlass windlass train
 
-FROM rust:1.95-bookworm AS build
+FROM rust:1.100-bookworm AS build
 # The base image's release determines the version of pip.
 # hadolint ignore=DL3008
 RUN apt-get update \

@@ -30,7 +30,7 @@ jobs:
         with:
           # The first parent of a pull request's merge commit is its base.
           fetch-depth: 2
-      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - run: rustup toolchain install 1.100 --profile minimal && rustup default 1.100
       - name: Test the mutations of the files that have changed
         run: |
           names="$(.ci/changed-mutations HEAD^)"
@@ -48,7 +48,7 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
-      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - run: rustup toolchain install 1.100 --profile minimal && rustup default 1.100
       - run: scripts/wheel.sh
       - name: Train with the installed wheel
         working-directory: ${{ runner.temp }}

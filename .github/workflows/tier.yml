@@ -21,7 +21,7 @@ jobs:
     timeout-minutes: ${{ inputs.tier == '--all' && 180 || 90 }}
     # A skipped test fails in CI, and the tests that create namespaces and mounts need a privileged root user.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v5

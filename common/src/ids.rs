@@ -41,33 +41,40 @@ macro_rules! number {
 
 number!(
     /// The id of a worker process, from 0 to workers - 1. It is also the worker's rank in every reduction.
-    WorkerId(u32), "worker "
+    WorkerId(u32),
+    "worker "
 );
 number!(
     /// The id of a client (an owner of training data), from 0 to clients - 1. By default there is one client
     /// per worker. Reductions over clients are ordered by this id.
-    ClientId(u32), "client "
+    ClientId(u32),
+    "client "
 );
 number!(
     /// The id of a parameter server process. Server 0 also runs the coordinator.
-    ServerId(u32), "server "
+    ServerId(u32),
+    "server "
 );
 number!(
     /// The id of a shard, which is a part of the model's parameters owned by one thread. Shards are numbered
     /// across all servers.
-    ShardId(u32), "shard "
+    ShardId(u32),
+    "shard "
 );
 number!(
     /// The index of a variable (a named tensor of the model) in the plan.
-    VariableId(u32), ""
+    VariableId(u32),
+    ""
 );
 number!(
     /// The index of an embedding table in the plan.
-    TableId(u32), "embedding table "
+    TableId(u32),
+    "embedding table "
 );
 number!(
     /// The index of an optimizer step, counted from 0.
-    Step(u64), ""
+    Step(u64),
+    ""
 );
 
 impl Step {
@@ -77,34 +84,41 @@ impl Step {
 
 number!(
     /// The sequence number of a worker's push, counted from 0. It is never reused within a run.
-    Sequence(u64), ""
+    Sequence(u64),
+    ""
 );
 number!(
     /// The number of updates that a shard has applied, within a lineage.
-    Version(u64), ""
+    Version(u64),
+    ""
 );
 number!(
     /// The id of one history of parameter versions. It increases at every restore, so that messages from an
     /// abandoned history can be recognized.
-    Lineage(u32), ""
+    Lineage(u32),
+    ""
 );
 number!(
     /// A counter that increases with every change to the set of member workers.
-    MembershipVersion(u64), ""
+    MembershipVersion(u64),
+    ""
 );
 number!(
     /// The id of a worker's participation from one join to the next. The coordinator issues a higher number
     /// at every join.
-    Incarnation(u32), ""
+    Incarnation(u32),
+    ""
 );
 number!(
     /// A count of training examples, including repetitions across epochs.
-    Examples(u64), ""
+    Examples(u64),
+    ""
 );
 
 number!(
     /// The id of a group of workers that make collective calls together.
-    GroupId(u64), "group "
+    GroupId(u64),
+    "group "
 );
 
 impl GroupId {
@@ -115,7 +129,8 @@ impl GroupId {
 number!(
     /// The index of a period between two barriers. A run alternates between training phases and idle periods:
     /// stage 2n is training phase n, and stage 2n + 1 is the idle period after it.
-    Stage(u32), ""
+    Stage(u32),
+    ""
 );
 
 impl Stage {

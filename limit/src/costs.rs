@@ -63,7 +63,7 @@ pub fn measure(plan: &Plan, cores: usize) -> anyhow::Result<PushCpuCosts> {
 pub fn measure_combined_throughput(plan: &Plan, cores: usize) -> anyhow::Result<f64> {
     let sample = SamplePush::new(plan)?;
     let SamplePush { layout, parameters, examples, .. } = &sample;
-    let workers = (cores / threads(plan).get()).max(1);
+    let workers = (cores / threads(plan)).max(1);
     let server = EchoServer::start(plan, sample.payload()?, workers)?;
     let stores = Stores::new(plan, layout)?;
     let run = |repetitions| {
@@ -104,7 +104,7 @@ impl<'a> SamplePush<'a> {
     /// Returns the CPU seconds per gradient.
     fn measure_gradient(&self, cores: usize) -> anyhow::Result<f64> {
         let Self { plan, layout, parameters, examples, .. } = self;
-        core_seconds((cores / threads(plan).get()).max(1), || {
+        core_seconds((cores / threads(plan)).max(1), || {
             let (mut computing, mut computed) =
                 (GradientWorkload::new(plan, examples)?, ComputedGradient::new(plan, layout)?);
             Ok(move || {

@@ -19,7 +19,7 @@ cross_cargo() {
     if ! rustup target add "$2"; then
         # conda-forge lacks the standard library for some targets and versions, so Cargo builds it.
         [ -x "$target/rust/bin/cargo" ] || micromamba create --quiet --yes --no-deps --prefix "$target/rust" \
-            --channel conda-forge rust=1.95.0 rust-src=1.95.0 rust-std-x86_64-unknown-linux-gnu=1.95.0
+            --channel conda-forge rust=1.100 rust-src=1.100 rust-std-x86_64-unknown-linux-gnu=1.100
         export PATH="$target/rust/bin:$PATH" RUSTC_BOOTSTRAP=1 CARGO_UNSTABLE_BUILD_STD=std
     fi
     RUSTFLAGS="-D warnings -C opt-level=0 -C debuginfo=0" CFLAGS="-O0 -g0 -fno-sanitize=undefined" \

@@ -140,7 +140,7 @@ pub fn check_address(address: &str) -> Result<u16, String> {
             && host.bytes().all(|c| c.is_ascii_alphanumeric() || b"-_.".contains(&c))
     };
     let port = match address.parse::<std::net::SocketAddr>() {
-        Ok(socket) => Some(socket.port()).filter(|_| !socket.ip().is_unspecified()),
+        Ok(socket) => (!socket.ip().is_unspecified()).then_some(socket.port()),
         Err(_) => {
             address.rsplit_once(':').filter(|(host, _)| is_name(host)).and_then(|(_, port)| port.parse().ok())
         }

@@ -70,6 +70,7 @@ impl ObjectStore {
         let prefix = Path::parse(prefix.trim_end_matches('/')).map_err(|error| invalid_location(&error))?;
         // The HTTP client uses the process's default crypto provider. Installing one fails only if one is
         // already installed.
+        #[expect(deprecated, reason = "ring is the only provider that Windlass builds")]
         let _ = rustls::crypto::ring::default_provider().install_default();
         let retry =
             RetryConfig { max_retries: RETRIES, retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() };

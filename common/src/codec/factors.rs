@@ -315,10 +315,10 @@ impl<'a> SparseRow<'a> {
     #[inline(always)]
     fn scatter(&mut self, from: usize, out: &mut [f32]) {
         let mask = self.mask.get(from / 8..).unwrap_or_default();
-        for (out, &byte) in out.chunks_exact_mut(8).zip(mask) {
+        for (out, &byte) in out.as_chunks_mut::<8>().0.iter_mut().zip(mask) {
             let (values, rest) = self.values.split_at(f32::BYTES * byte.count_ones() as usize);
             let mut bits = byte;
-            for value in values.chunks_exact(f32::BYTES) {
+            for value in values.as_chunks::<{ f32::BYTES }>().0 {
                 out[bits.trailing_zeros() as usize % 8] = f32::read(value);
                 bits &= bits - 1;
             }

@@ -47,7 +47,7 @@ impl Plan {
 
     /// The learning rate that the organizer has chosen for the sites' scripts, if any.
     pub fn script_lr(&self) -> Option<f64> {
-        Some(self.mode.local()?.rate).filter(|_| self.study.is_some_and(|study| study.sets_script_lr))
+        self.study?.sets_script_lr.then_some(self.mode.local()?.rate)
     }
 
     /// Returns a study's number of rounds, or of server steps in fedbuff. Returns `None` if the run is not a

@@ -25,5 +25,14 @@ pub(crate) fn provider_for_cpu(has_aes: bool) -> Arc<CryptoProvider> {
         true => aegis::suite().into_iter().chain([aes, chacha]).collect(),
         false => vec![chacha, aes],
     };
-    Arc::new(CryptoProvider { cipher_suites, ..ring::default_provider() })
+    Arc::new(CryptoProvider { cipher_suites, ..standard_provider() })
+}
+
+/// Returns the provider with the standard cipher suites, on which all others are based.
+#[expect(
+    deprecated,
+    reason = "only AWS-LC has post-quantum key exchange, and it would lengthen every first build"
+)]
+pub(crate) fn standard_provider() -> CryptoProvider {
+    ring::default_provider()
 }

@@ -134,8 +134,7 @@ impl Pacer {
         let since = now.saturating_sub(nanoseconds(BURST_DURATION));
         let after = |free_at: u64| free_at.max(since).saturating_add(duration_ns);
         // This atomic does not guard any other data, so relaxed ordering is enough.
-        let before = self.free_at_ns.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |at| Some(after(at)));
-        before.map_or(now, after)
+        after(self.free_at_ns.update(Ordering::Relaxed, Ordering::Relaxed, after))
     }
 }
 

@@ -113,22 +113,24 @@ fn roots(identity: &Identity) -> Result<Arc<RootCertStore>, TransportError> {
 
 #[cfg(test)]
 mod tests {
-    use rustls::quic::{ClientConnection, Connection, ServerConnection, Version};
+    use rustls::quic::{ClientConnection, Connection, KeyChange, ServerConnection, Space, Version};
     use windlass_common::ids::{ServerId, WorkerId};
 
     use super::*;
     use crate::ciphers::provider_for_cpu;
     use crate::{Role, RunAuthority};
 
-    /// Forwards all pending handshake bytes from one side to the other, one encryption level at a time.
-    fn forward_handshake(from: &mut Connection, to: &mut Connection) {
+    /// Forwards all pending handshake bytes from one side to the other. `space` is the sender's encryption level.
+    fn forward_handshake(from: &mut Connection, space: &mut Space, to: &mut Connection) {
         loop {
             let mut bytes = Vec::new();
-            let has_new_keys = from.write_hs(&mut bytes).is_some();
-            to.read_hs(&bytes).unwrap();
-            if !has_new_keys {
-                return;
-            }
+            let key_change = from.write_hs(&mut bytes);
+            to.read_hs_in_space(&bytes, *space).unwrap();
+            *space = match key_change {
+                Some(KeyChange::Handshake { .. }) => Space::Handshake,
+                Some(KeyChange::OneRtt { .. }) => Space::ApplicationData,
+                None => return,
+            };
         }
     }
 
@@ -144,9 +146,10 @@ mod tests {
             ServerConnection::new(Arc::new(server), Version::V1, vec![]).unwrap().into();
         let mut worker: Connection =
             ClientConnection::new(Arc::new(worker), Version::V1, name, vec![]).unwrap().into();
+        let (mut worker_space, mut server_space) = (Space::Initial, Space::Initial);
         while worker.is_handshaking() || server.is_handshaking() {
-            forward_handshake(&mut worker, &mut server);
-            forward_handshake(&mut server, &mut worker);
+            forward_handshake(&mut worker, &mut worker_space, &mut server);
+            forward_handshake(&mut server, &mut server_space, &mut worker);
         }
         worker.negotiated_cipher_suite().map(|suite| suite.suite())
     }

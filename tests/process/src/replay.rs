@@ -55,13 +55,12 @@ pub fn lines(run: &Path) -> Vec<Value> {
 pub fn result(run: &Path) -> Vec<f32> {
     let bytes = crate::model(run);
     let tensors = safetensors::SafeTensors::deserialize(&bytes).expect("the result can be read");
-    let float = |four: &[u8]| f32::from_le_bytes(four.try_into().expect("these are four"));
     let variables = plan(run).model.variables;
     variables
         .iter()
         .flat_map(|variable| {
             let tensor = tensors.tensor(&variable.name).expect("the result has every variable");
-            tensor.data().chunks_exact(4).map(float).collect::<Vec<_>>()
+            tensor.data().as_chunks().0.iter().copied().map(f32::from_le_bytes).collect::<Vec<_>>()
         })
         .collect()
 }

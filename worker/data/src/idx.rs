@@ -250,7 +250,7 @@ fn parse(file: &Path, mut source: FileSource<'_>, kind: IdxKind) -> Result<IdxCo
     let header_len = 4 + 4 * kind.dimensions() as u64;
     let mut header = Vec::new();
     source.read_up_to(header_len, &mut header)?;
-    let mut words = header.chunks_exact(4).map(|w| u32::from_be_bytes([w[0], w[1], w[2], w[3]]));
+    let mut words = header.as_chunks().0.iter().copied().map(u32::from_be_bytes);
     let truncated = |found: u64, expected| DataError::Truncated { file: owned(), found, expected };
 
     // A file without a complete magic number is truncated. A file with a different magic number is of the

@@ -196,7 +196,7 @@ impl WorkerSession {
             parts.reverse();
         }
         assert_eq!(push.parts, parts);
-        let values = payload.chunks_exact(4).map(|bytes| f32::from_le_bytes(bytes.try_into().unwrap()));
+        let values = payload.as_chunks().0.iter().copied().map(f32::from_le_bytes);
         let others: Vec<f32> = values.filter(|&found| found != value).take(5).collect();
         assert!(others.is_empty(), "push {sequence} was computed on {others:?}, expected only {value}");
     }
@@ -367,7 +367,10 @@ async fn two_in_flight_reuse_parameter_and_gradient_buffers() {
             // The parameters are received into the other buffer, which holds the version from two pulls ago.
             let pull = pull.map(|pull| (pull.step.0, pull.cached_version.map(|version| version.0)));
             assert_eq!(pull, Some((step + 2, (step > 0).then_some(step))));
-            assert!(payload.chunks_exact(4).all(|value| value == (used as f32).to_le_bytes()), "push {step}");
+            assert!(
+                payload.as_chunks().0.iter().all(|&value| value == (used as f32).to_le_bytes()),
+                "push {step}"
+            );
             if step + 1 < PUSHES {
                 session.settle(0, step).await;
                 session.send_parameters(&scene, 0, step + 2, step as f32 + 2.0).await;

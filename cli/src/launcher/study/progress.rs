@@ -22,7 +22,7 @@ pub(super) fn report_waits() -> impl FnMut(&Status) {
     move |status| {
         if status.waiting != waiting {
             waiting.clone_from(&status.waiting);
-            unreported_since = Some(Instant::now()).filter(|_| !waiting.is_empty());
+            unreported_since = (!waiting.is_empty()).then(Instant::now);
         } else if unreported_since.take_if(|since| since.elapsed() >= WAIT_REPORTED_AFTER).is_some() {
             remark(&waiting);
         }

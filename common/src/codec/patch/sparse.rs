@@ -177,7 +177,7 @@ fn select_largest(distances: &[i32; BLOCK], selected_count: usize) -> u64 {
     let mut index_mask = mask(distances, |distance| distance > threshold);
     let mut equal = mask(distances, |distance| distance == threshold);
     for _ in index_mask.count_ones() as usize..selected_count {
-        index_mask |= equal & equal.wrapping_neg();
+        index_mask |= equal.isolate_lowest_one();
         equal &= equal - 1;
     }
     index_mask

@@ -197,7 +197,7 @@ impl Window {
         for word in pages.map(|page| &self.owners(self.incoming())[page]) {
             // An error only means that the page's owner is unchanged.
             let _ = word
-                .fetch_update(SeqCst, SeqCst, |owner| (owner != 0 && is_done(PageOwner(owner))).then_some(0));
+                .try_update(SeqCst, SeqCst, |owner| (owner != 0 && is_done(PageOwner(owner))).then_some(0));
         }
         if self.mapping.words()[WAITING_WORDS + self.incoming()].swap(0, SeqCst) != 0 {
             // If this fails, the peer is either gone or already has unread doorbell bytes that will wake it.

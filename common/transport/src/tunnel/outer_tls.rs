@@ -17,13 +17,14 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use windlass_common::ids::ServerId;
 
+use crate::ciphers::standard_provider;
 use crate::error::TransportError;
 use crate::identity::Identity;
 use crate::role::Role;
 
 /// Returns a provider with the standard cipher suites, since the peer may be a proxy.
 pub(super) fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
+    Arc::new(standard_provider())
 }
 
 pub(super) fn server(

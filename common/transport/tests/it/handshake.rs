@@ -364,6 +364,7 @@ async fn protocol_mismatch_fails_on_both_sides() {
         drop(connection);
 
         let roots = std::sync::Arc::new(quinn::rustls::RootCertStore::empty());
+        #[expect(deprecated, reason = "ring is the only provider that Windlass builds")]
         let provider = std::sync::Arc::new(quinn::rustls::crypto::ring::default_provider());
         let tls = quinn::rustls::ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&quinn::rustls::version::TLS13])

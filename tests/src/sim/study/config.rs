@@ -122,7 +122,7 @@ impl Config {
         let extra_rounds = if may_resume { pick(rng, &[0, 0, 0, 0, 1, 2]) } else { 0 };
         for site in &mut sites {
             let delay_us = pick(rng, &[100, 5_000, 50_000, SECOND_US, 8 * SECOND_US]);
-            site.returns_after_us = Some(delay_us).filter(|_| rng.below(2) == 0);
+            site.returns_after_us = (rng.below(2) == 0).then_some(delay_us);
         }
         add_random_aggregator(rng, &mut plan);
         Self { seed, plan, rounds, extra_rounds, sites, faults, has_faulty_disk, is_fault_free }
@@ -162,7 +162,8 @@ fn random_plan(rng: &mut Rng, (planned, rounds): (u32, u64), is_fault_free: bool
             hosting: Hosting::Fixed,
             ..fedavg(rounds, slots, 0.1)
         });
-        study.quorum = Some(1 + rng.below(planned.into()) as u32).filter(|_| rng.below(3) == 0);
+        let quorum = 1 + rng.below(planned.into()) as u32;
+        study.quorum = (rng.below(3) == 0).then_some(quorum);
         let rule = pick(
             rng,
             &[
@@ -177,9 +178,9 @@ fn random_plan(rng: &mut Rng, (planned, rounds): (u32, u64), is_fault_free: bool
         } else if study.quorum.unwrap_or(planned) >= rule.updates_min() {
             plan.aggregation.rule = rule;
         }
-        study.target = Some(0.25).filter(|_| kind > 1 && !is_fault_free && rng.below(6) == 0);
+        study.target = (kind > 1 && !is_fault_free && rng.below(6) == 0).then_some(0.25);
         plan.aggregation.weight_max =
-            Some(40).filter(|_| plan.aggregation.rule == AggregationRule::Mean && rng.below(3) == 0);
+            (plan.aggregation.rule == AggregationRule::Mean && rng.below(3) == 0).then_some(40);
     }
     plan.study = Some(study);
     plan.check().unwrap_or_else(|error| panic!("{error}"));
@@ -236,7 +237,7 @@ fn random_fault(rng: &mut Rng, sites: usize) -> Fault {
     match rng.below(10) {
         0..3 => {
             let disconnect = pick(rng, &[Disconnect::Closed, Disconnect::Aborted, Disconnect::Silent]);
-            Fault::Crash { site, disconnect, downtime_us: Some(downtime_us).filter(|_| rng.below(5) > 0) }
+            Fault::Crash { site, disconnect, downtime_us: (rng.below(5) > 0).then_some(downtime_us) }
         }
         3..6 => Fault::Outage {
             site,

@@ -303,7 +303,7 @@ impl World<'_> {
             AckPolicy::HeldInRound => process.core.step().0,
             _ => process.core.version().unwrap_or_default().0,
         };
-        let round = Some(version).filter(|_| !is_final);
+        let round = (!is_final).then_some(version);
         let metrics = metrics(index, round, &process.parameters);
         let question = ControlRequest::Validated {
             round,

@@ -109,7 +109,9 @@ mod tests {
     fn log_gamma_mean_matches_digamma() {
         // The expected mean is `digamma(shape)`: minus the Euler-Mascheroni constant for shape 1, and
         // -1000.5756 for shape 0.001.
-        for (shape, expected, deviation) in [(1.0, -0.577_215_7, 1.2825), (0.001, -1000.5756, 1000.0)] {
+        for (shape, expected, deviation) in
+            [(1.0, -std::f64::consts::EULER_GAMMA, 1.2825), (0.001, -1000.5756, 1000.0)]
+        {
             let mut rng = rng(5);
             let n = 50_000;
             let mean = (0..n).map(|_| sample_log_gamma(&mut rng, shape)).sum::<f64>() / f64::from(n);

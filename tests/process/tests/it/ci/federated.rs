@@ -47,7 +47,7 @@ fn values(run: &Path) -> BTreeMap<String, Vec<f32>> {
     let read = |(name, entry): (String, Value)| {
         assert_eq!(entry["dtype"], "F32");
         let at = |i: usize| usize::try_from(entry["data_offsets"][i].as_u64().unwrap()).unwrap();
-        let floats = data[at(0)..at(1)].chunks_exact(4).map(|b| f32::from_le_bytes(b.try_into().unwrap()));
+        let floats = data[at(0)..at(1)].as_chunks().0.iter().copied().map(f32::from_le_bytes);
         (name, floats.collect())
     };
     variables.map(read).collect()
