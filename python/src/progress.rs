@@ -116,9 +116,9 @@ impl Client {
         })
     }
 
-    /// Waits until the other workers have ended this epoch too.
-    fn await_epoch(&self, py: Python<'_>, epoch: u64) -> PyResult<()> {
-        self.wait(py, |client| client.await_epoch(epoch))
+    /// Waits until the other workers have ended this epoch too, or with `has_pulled`, have pulled after it.
+    fn await_epoch(&self, py: Python<'_>, epoch: u64, has_pulled: bool) -> PyResult<()> {
+        self.wait(py, |client| client.await_epoch(epoch, has_pulled))
     }
 
     /// Records how long `await_epoch` took. Call this after the next pull.

@@ -108,6 +108,20 @@ def test_prefetching_workers_end_each_async_epoch_with_the_same_model(workspace)
     assert workspace.summary()["examples"] == 500
 
 
+@pytest.mark.parametrize("mode", ["async", "ssp"])
+def test_the_last_worker_to_end_an_epoch_does_not_change_the_model_that_the_others_pull(workspace, mode):
+    source = """
+    import time
+    for epoch in range(10):
+        for batch in loader:
+            time.sleep(0.01 if epoch % 2 and os.environ["RANK"] == "0" else 0)
+            step(*batch)
+        result(model.weight.tolist())
+    """
+    launch(workspace, source, f"--workers 2 --mode {mode}")
+    assert results(workspace.log(0)) == results(workspace.log(1)) and len(results(workspace.log(0))) == 10
+
+
 def test_a_prefetcher_that_does_not_train_gets_every_example_once(workspace):
     source = PREFETCHERS + "result(sorted(v for _, t in ahead(loader, 1) for v in t[:, 0].tolist()))\n"
     launch(workspace, source + "result(sorted(y[:, 0].tolist()))\n" + EPOCHS, "--workers 2", "one")

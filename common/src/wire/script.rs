@@ -42,8 +42,8 @@ pub enum ControlRequest {
     /// Logs a milestone. The worker waits for the reply, so the logged time precedes whatever it does next.
     Reached(Milestone),
     /// The worker has pushed the last step of this epoch, and asks whether the others have too. It repeats the
-    /// request until they have.
-    EndEpoch { epoch: u64 },
+    /// request until they have. With `has_pulled`, it has pulled since then, and asks the same about that pull.
+    EndEpoch { epoch: u64, has_pulled: bool },
     /// In a simulated run, asks whether the reply to the worker's background push has arrived by the end of its last step.
     HasReplyArrived,
 }

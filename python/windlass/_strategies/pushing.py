@@ -180,13 +180,15 @@ class Pushing(Finishing):
         link, epoch, key = self.launcher, self._awaited_epoch, f"epochs of training {self.progress.training}"
         self.client.post(key, b"%d" % epoch)
         began = time.monotonic()
-        self.client.await_epoch(epoch)
+        self.client.await_epoch(epoch, has_pulled=False)
         waited, self._steps_at_wait = time.monotonic() - began, self.progress.steps
         # In other modes, the push has returned the run's model, and the wait serves the means that follow.
-        if link.mode in ("async", "ssp") and not self.has_loaded_weights:
-            self._pull_again()
-            may_balance = link.mode == "async" and not (link.balances or link.syncs_in_background)
-            self.client.report_wait(waited, may_balance and self.progress.has_shared_epoch)
+        if link.mode in ("async", "ssp"):
+            if not self.has_loaded_weights:
+                self._pull_again()
+                may_balance = link.mode == "async" and not (link.balances or link.syncs_in_background)
+                self.client.report_wait(waited, may_balance and self.progress.has_shared_epoch)
+            self.client.await_epoch(epoch, has_pulled=True)
         ended = self.client.post(key, b"%d" % epoch)
         self.have_all_ended = all(int(other or 0) >= epoch for other in ended if other is not None)
 

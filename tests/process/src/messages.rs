@@ -116,7 +116,7 @@ fn questions() -> Vec<ControlRequest> {
     vec![
         ControlRequest::Barrier { stage: Stage::default(), report: WorkerReport::default() },
         ControlRequest::Publish { upload: 1, has_state: false, counts: WorkCounts::default(), upload_us: 1 },
-        ControlRequest::EndEpoch { epoch: 2 },
+        ControlRequest::EndEpoch { epoch: 2, has_pulled: true },
         ControlRequest::HasReplyArrived,
         ControlRequest::Post { key: "key".into(), value: vec![1, 2, 3] },
         ControlRequest::DefineModel(vec![ModelVariable {

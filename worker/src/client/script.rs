@@ -356,11 +356,14 @@ impl Client {
 
     /// Reports that this worker has pushed the last step of an epoch, and waits until the others have too.
     ///
+    /// A worker that then pulls must call this again with `has_pulled`. That call waits for the others' pulls, so that
+    /// no step of the next epoch changes the model that they get.
+    ///
     /// # Errors
     /// If the run has ended or rolled back.
-    pub async fn await_epoch(&mut self, epoch: u64) -> Result<(), ClientError> {
+    pub async fn await_epoch(&mut self, epoch: u64, has_pulled: bool) -> Result<(), ClientError> {
         loop {
-            match self.ask(ControlRequest::EndEpoch { epoch }).await? {
+            match self.ask(ControlRequest::EndEpoch { epoch, has_pulled }).await? {
                 ControlResponse::EpochOver(true) => return Ok(()),
                 ControlResponse::EpochOver(false) => self.pause().await,
                 _ => return Err(ClientError::protocol(COORDINATOR, "it did not answer the end of an epoch")),

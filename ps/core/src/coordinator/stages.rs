@@ -66,8 +66,8 @@ impl Coordinator {
             return;
         };
         match question {
-            ControlRequest::EndEpoch { epoch } => {
-                let answer = ControlResponse::EpochOver(self.end_epoch(id, epoch));
+            ControlRequest::EndEpoch { epoch, has_pulled } => {
+                let answer = ControlResponse::EpochOver(self.end_epoch(id, epoch, has_pulled));
                 self.send_answer(id, request, Ok(answer), out);
             }
             ControlRequest::Post { key, value } => {

@@ -101,7 +101,9 @@ impl CoordinatorThread {
                 (session, number, ControlResponse::RecordedAt(self.log_time().0))
             }
             event => {
-                if let Event::WorkerRequest { question: ControlRequest::EndEpoch { epoch }, .. } = event {
+                if let Event::WorkerRequest { question, .. } = &event
+                    && let ControlRequest::EndEpoch { epoch, has_pulled: false } = *question
+                {
                     gate.note_epoch_end(worker, epoch);
                 }
                 return self.handle_peer_event(event);

@@ -160,8 +160,8 @@ impl BlockingClient {
     ///
     /// # Errors
     /// The same as for the async version.
-    pub fn await_epoch(&mut self, epoch: u64) -> Result<(), ClientError> {
-        self.drive_until_interrupted(|client| client.await_epoch(epoch))
+    pub fn await_epoch(&mut self, epoch: u64, has_pulled: bool) -> Result<(), ClientError> {
+        self.drive_until_interrupted(|client| client.await_epoch(epoch, has_pulled))
     }
 
     /// The blocking version of [`Client::pause`](crate::client::Client::pause).
