@@ -351,6 +351,7 @@ def test_a_trainer_s_validation_is_that_of_the_model_on_the_whole_set(workspace,
 @requires("lightning")
 def test_one_worker_of_lightning_shuffles_like_a_plain_run(workspace):
     source = TRAINERS["lightning"].replace("devices=2", "devices=1").replace(", 4)\n", ", 4, shuffle=True)\n")
+    source = source.replace("import lightning\n", "import lightning\nlightning.seed_everything(1)\n")
     source += "print('RESULT', trainer.lightning_module.linear.weight.tolist())\n"
     python, script = workspace.write(DATA + source)
     words = f"windlass compare --out out --modes sync --workers 1 --no-baselines -- {python} -m windlass"

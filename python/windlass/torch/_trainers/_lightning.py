@@ -204,15 +204,14 @@ def _create_trainer(create: Function, trainer: Any, *args: Any, **kwargs: Any) -
     if is_rank and (link := launcher()) is not None and link.is_compared:
         devices, strategy = kwargs.get("devices", "auto"), kwargs.get("strategy", "auto")
         is_list = isinstance(devices, Sequence) and not isinstance(devices, str)
+        # DDP would seed the generators again and replace the sampler, unlike a plain run of the baseline.
+        is_plain = link.size == 1 and strategy == "auto"
         fitted = {
             "devices": devices[: link.local_size] if is_list else link.local_size,
             "num_nodes": link.size // link.local_size,
-            "strategy": "ddp" if strategy in ("auto", "ddp_spawn") else strategy,
+            "strategy": "ddp" if strategy in ("auto", "ddp_spawn") and not is_plain else strategy,
         }
         if changed := [f"{n}={value!r}" for n, value in fitted.items() if kwargs.get(n, value) != value]:
             note(f"Lightning's Trainer gets {', '.join(changed)}, to match the workers of this run")
         kwargs |= fitted
-        if link.size == 1 and strategy == "auto":
-            # The baseline shuffles its data like a plain run.
-            kwargs["use_distributed_sampler"] = False
     create(trainer, *args, **kwargs)
