@@ -64,6 +64,7 @@ pub fn plan(model: &str, workers: u32, pushes: u64) -> anyhow::Result<Plan> {
             process_group: None,
             evaluate_every: i64::MAX as u64,
             overlap: true,
+            evaluate_early: false,
             balance: false,
         },
         optimizer: "sgd".parse()?,

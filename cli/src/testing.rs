@@ -47,6 +47,7 @@ pub(crate) fn plan_of_model(model: &str, servers: u32, shards_per_server: u32) -
             process_group: None,
             evaluate_every: 600,
             overlap: true,
+            evaluate_early: false,
             balance: false,
         },
         codecs: Default::default(),

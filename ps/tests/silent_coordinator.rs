@@ -59,6 +59,7 @@ fn plan() -> Plan {
             compute_threads: 1,
             evaluate_every: 100,
             overlap: true,
+            evaluate_early: false,
             balance: false,
             interval: None,
             share: None,

@@ -10,6 +10,10 @@ use windlass_common::wire::CallWork;
 
 use crate::client::Client;
 
+/// The modules whose versions a report lists, if the script has imported them.
+const FRAMEWORKS: [&str; 8] =
+    ["torch", "transformers", "lightning", "pytorch_lightning", "keras", "tensorflow", "jax", "flwr"];
+
 #[pymethods]
 impl Client {
     /// Reports an optimizer step of a rank that averages its gradients in a group. Only one rank's steps count.
@@ -51,7 +55,7 @@ impl Client {
 
     /// Waits before a post that repeats the last one.
     fn pause(&self, py: Python<'_>) -> PyResult<()> {
-        self.wait(py, |client| client.pause())
+        self.call(py, |joined| joined.wait_for_peers(&self.pace, |client| client.pause()))
     }
 
     /// Records that training starts waiting for a background push.
@@ -98,7 +102,8 @@ impl Client {
     /// Records that this worker is about to take its first step, with the shapes and a digest of its parameters.
     fn report_ready(&self, py: Python<'_>, model: Option<(Vec<Vec<u64>>, String)>) -> PyResult<()> {
         let model = model.map(|(shapes, weights)| InitialModel::new(&shapes, weights));
-        self.call(py, |joined| joined.client.reach(Milestone::Ready { model }))
+        let software = software(py)?;
+        self.call(py, |joined| joined.client.reach(Milestone::Ready { model, software }))
     }
 
     /// Records the result of a trainer's validation.
@@ -118,7 +123,9 @@ impl Client {
 
     /// Waits until the other workers have ended this epoch too, or with `has_pulled`, have pulled after it.
     fn await_epoch(&self, py: Python<'_>, epoch: u64, has_pulled: bool) -> PyResult<()> {
-        self.wait(py, |client| client.await_epoch(epoch, has_pulled))
+        self.call(py, |joined| {
+            joined.wait_for_peers(&self.pace, |client| client.await_epoch(epoch, has_pulled))
+        })
     }
 
     /// Records how long `await_epoch` took. Call this after the next pull.
@@ -143,4 +150,16 @@ impl Client {
             joined.client.reach(Milestone::Finished { steps, coupled_steps, overlaps: Some(overlaps) })
         })
     }
+}
+
+/// Python and the imported frameworks, each with its version.
+fn software(py: Python<'_>) -> PyResult<Vec<String>> {
+    let modules = py.import("sys")?.getattr("modules")?;
+    let describe = |name: &str| {
+        let version = modules.get_item(name).ok()?.getattr("__version__").ok()?;
+        Some(format!("{name} {}", version.str().ok()?))
+    };
+    let python = py.version_info();
+    let python = format!("Python {}.{}.{}", python.major, python.minor, python.patch);
+    Ok([python].into_iter().chain(FRAMEWORKS.into_iter().filter_map(describe)).collect())
 }

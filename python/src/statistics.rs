@@ -69,8 +69,10 @@ pub(crate) struct Joined {
     ended: Instant,
     /// The time spent waiting for pushes. All other time counts as computation.
     pub(crate) waited: Duration,
-    /// The part of that time that was spent on the calls of process groups, which the client does not measure.
-    waited_for_groups: Duration,
+    /// The parts of that time that the client does not measure: the transfers of process groups, and the waits for
+    /// other workers.
+    group_transfers: Duration,
+    waited_for_peers: Duration,
 }
 
 impl Joined {
@@ -86,7 +88,8 @@ impl Joined {
             began,
             ended,
             waited,
-            waited_for_groups: waited,
+            group_transfers: waited,
+            waited_for_peers: waited,
         }
     }
 
@@ -119,6 +122,18 @@ impl Joined {
         Ok(result)
     }
 
+    /// As [`wait`](Self::wait), for a request that ends only when other workers have got far enough.
+    pub(crate) fn wait_for_peers(
+        &mut self,
+        pace: &Mutex<Pace>,
+        call: impl FnOnce(&mut BlockingClient) -> Result<(), ClientError>,
+    ) -> Result<(), ClientError> {
+        let before = self.waited;
+        self.wait(pace, None, call)?;
+        self.waited_for_peers += self.waited - before;
+        Ok(())
+    }
+
     /// Reports a step whose gradients were averaged in a process group. The clock starts when the first one ends.
     pub(crate) fn report_step(&mut self, pace: &Mutex<Pace>, work: CallWork) -> Result<(), ClientError> {
         let pace = &mut *pace.lock();
@@ -127,7 +142,10 @@ impl Joined {
         self.ended = Instant::now();
         match self.began {
             Some(_) => self.add_group_waits(waited),
-            None => self.began = Some(self.ended),
+            None => {
+                self.began = Some(self.ended);
+                self.client.watch().take_group_hold();
+            }
         }
         self.steps += 1;
         self.work += u64::from(work.examples);
@@ -136,7 +154,9 @@ impl Joined {
 
     pub(crate) fn add_group_waits(&mut self, waited: Duration) {
         self.waited += waited;
-        self.waited_for_groups += waited;
+        let held = self.client.watch().take_group_hold().min(waited);
+        self.waited_for_peers += held;
+        self.group_transfers += waited - held;
     }
 
     /// Starts a further training. The time since the end of the last one does not count.
@@ -189,8 +209,8 @@ impl Joined {
             work: self.work,
             compute_us: micros(active.saturating_sub(self.waited)),
             active_us: micros(active),
-            exchange_us: micros(self.waited_for_groups),
-            held_us: micros(self.waited_for_groups),
+            exchange_us: micros(self.group_transfers),
+            peers_us: micros(self.waited_for_peers),
             ..WorkerReport::default()
         }
     }

@@ -324,7 +324,10 @@ let remedy = if self.comparison.metric_sources.is_empty() { "lower `--evaluate-e
         let is_diluted = |row: &Series| {
             let clients = row.mode.setting("clients").and_then(|clients| clients.parse::<u64>().ok());
             let is_skewed = row.mode.setting("partition").is_some_and(|partition| partition != "iid");
-            is_skewed && row.mode.setting("server-lr").is_none() && clients > Some(row.mode.workers)
+            is_skewed
+                && !row.mode.is_baseline
+                && row.mode.setting("server-lr").is_none()
+                && clients > Some(row.mode.workers)
         };
         self.names_matching(is_diluted).map(|rows| {
             format!(

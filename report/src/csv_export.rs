@@ -9,7 +9,7 @@ use windlass_common::metric::{AUC, Metric};
 use crate::data::{Comparison, Cost, Outcome, RunResult};
 use crate::privacy;
 use crate::series::{Series, all_runs, series};
-use crate::statistics::Mean;
+use crate::statistics::{Mean, mean};
 use crate::sweep::{scaled_rows, throughput};
 
 /// Reads one number of a [`Cost`].
@@ -28,8 +28,7 @@ const COST_COLUMNS: [(&str, CostField); 9] = [
     ("accuracy", |cost| cost.accuracy),
 ];
 
-/// Returns CSV with one row per mode, learning rate and seed. Unknown values are empty, and the workers' idle
-/// fractions are joined by semicolons.
+/// Returns CSV with one row per mode, learning rate and seed. Unknown values are empty.
 pub fn csv(comparison: &Comparison) -> String {
     let (metric, auc, all) = (&comparison.metric, &Metric::standard(AUC), series(comparison));
     let mut sheet = Sheet::new(all_runs(&all));
@@ -48,7 +47,7 @@ pub fn csv(comparison: &Comparison) -> String {
     sheet.add("best_accuracy", |(_, run)| number(run.best_accuracy));
     sheet.add("staleness_mean", |(_, run)| number(run.staleness_mean));
     sheet.add("staleness_p95", |(_, run)| number(run.staleness_p95));
-    sheet.add("idle_share", |(_, run)| Vec::from_iter(run.idle_share.iter().copied().map(number)).join(";"));
+    sheet.add("idle_share", |(_, run)| optional(mean(run.idle_share.iter().copied()).map(|it| it.value)));
     sheet.add("pushes_late", |(_, run)| run.pushes_late);
     sheet.add("examples_late", |(_, run)| run.examples_late);
     sheet.add("label", |(row, _)| &row.label);
@@ -78,6 +77,9 @@ pub fn csv(comparison: &Comparison) -> String {
     sheet.add("delta", |(_, run)| optional(run.privacy.map(|spent| spent.delta)));
     sheet.add("simulated", |_| comparison.estimate.is_some());
     sheet.add("rate_factor", |(row, _)| optional(row.mode.rate_factor.map(number)));
+    sheet.add("compute_seconds", |(_, run)| optional(run.time_split.map(|split| split.compute_s)));
+    sheet.add("network_seconds", |(_, run)| optional(run.time_split.map(|split| split.network_s)));
+    sheet.add("wait_seconds", |(_, run)| optional(run.time_split.map(|split| split.wait_s)));
     sheet.into_text()
 }
 
@@ -204,9 +206,9 @@ fn number(value: f64) -> String {
 /// A spreadsheet evaluates a cell that starts like a formula, so such text gets a leading apostrophe. Some
 /// spreadsheets also split cells at semicolons and tabs, so text that contains either is quoted.
 pub fn csv_row(cells: &[impl AsRef<str>]) -> String {
-    let is_numeric = |cell: &str| cell.split(';').all(|part| part.is_empty() || part.parse::<f64>().is_ok());
+    let is_numeric = |cell: &str| cell.parse::<f64>().is_ok();
     let cells = || cells.iter().map(AsRef::as_ref);
-    let could_split = cells().any(|cell| cell.contains([';', '\t']) && !is_numeric(cell));
+    let could_split = cells().any(|cell| cell.contains([';', '\t']));
     let style = if could_split { QuoteStyle::NonNumeric } else { QuoteStyle::Necessary };
     let escaped =
         cells().map(|cell| match cell.starts_with(['=', '+', '-', '@', '\t', '\r']) && !is_numeric(cell) {
@@ -251,7 +253,7 @@ mod tests {
         assert_eq!(row("=HYPERLINK(\"x\")"), "\"'=HYPERLINK(\"\"x\"\")\"");
         assert_eq!(["+a", "-a", "@a", "\ta"].map(row), ["'+a", "'-a", "'@a", "\"'\ta\""]);
         assert_eq!(["a;=1+1", "a\t=1+1", "a\nb"].map(row), ["\"a;=1+1\"", "\"a\t=1+1\"", "\"a\nb\""]);
-        for unchanged in ["-1", "+2.5", "-1e3", "0.1;;0.2", "a-b", "été"] {
+        for unchanged in ["-1", "+2.5", "-1e3", "a-b", "été"] {
             assert_eq!(row(unchanged), unchanged);
         }
         let mut comparison = sample::comparison(1, 1);

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Deserializer, Serialize};
 use windlass_common::metric::{LOSS, Metric};
-use windlass_common::records::{Metrics, PrivacySpent};
+use windlass_common::records::{Metrics, PrivacySpent, TimeSplit};
 
 use crate::sites::SiteResult;
 
@@ -88,6 +88,9 @@ pub struct Comparison {
     /// For the runs of a study, every validation by every site.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub sites: Vec<SiteResult>,
+    /// The flags of `windlass compare` that address the largest cause of lost time, if any do.
+    #[serde(default)]
+    pub next_step: Option<String>,
     /// Problems that may distort the results, each a sentence or two and then its name in brackets.
     #[serde(default)]
     pub warnings: Vec<String>,
@@ -231,10 +234,12 @@ pub enum LearningRateChoice {
 pub struct ModeResult {
     /// The mode as on the command line, such as `ssp:4`, or the name of the row.
     pub name: String,
-    /// Whether this is the single worker that a script's modes are measured against.
+    /// Whether this is the single worker that the modes are measured against.
     pub is_baseline: bool,
     /// The number of clients, if the mode is federated.
     pub clients: Option<u64>,
+    /// Whether the clients' labels differ much from those of the whole data.
+    pub is_skewed: bool,
     /// The learning rate, or NaN if the script sets its own.
     #[serde(deserialize_with = "number_or_null")]
     pub rate: f64,
@@ -280,6 +285,8 @@ pub struct RunResult {
     pub seed: u64,
     /// The version of Windlass that made the run, if it was recorded.
     pub version: Option<String>,
+    /// The versions of Python and the frameworks that a script ran with.
+    pub software: Vec<String>,
     /// A digest of the weights that a script started from, if it was recorded.
     pub initial_weights: Option<String>,
     /// For a simulated run, link rates in bits per second, each with the factor by which the run would take longer there.
@@ -335,6 +342,10 @@ pub struct RunResult {
     /// The 95th percentile of the staleness of applied pushes, in versions.
     #[serde(deserialize_with = "number_or_null")]
     pub staleness_p95: f64,
+    /// What the time of the whole run was spent on, if the workers have measured that.
+    pub time_split: Option<TimeSplit>,
+    /// Whether most of the time on the network is due to the size of the transfers, and not to their round trips.
+    pub is_bandwidth_bound: bool,
     /// The fraction of time that each worker spent waiting for the servers, from 0 to 1.
     pub idle_share: Vec<f64>,
     /// The number of pushes that arrived too late to be applied.
@@ -348,6 +359,17 @@ pub struct RunResult {
 }
 
 impl RunResult {
+    /// The run as if it had sent nothing, which suits a single worker that has its server on the same node.
+    pub fn without_traffic(mut self) -> Self {
+        for it in &mut self.curve {
+            [it.payload_bytes_up, it.payload_bytes_down, it.wire_bytes_up, it.wire_bytes_down] = [Some(0); 4];
+        }
+        for it in self.at_target.iter_mut().chain(&mut self.at_end) {
+            [it.payload_bytes_up, it.payload_bytes_down, it.wire_bytes_up, it.wire_bytes_down] = [0.0; 4];
+        }
+        Self { setup_bytes: None, ..self }
+    }
+
     /// The best value of a metric over all evaluations, or NaN if none has it.
     pub(crate) fn best(&self, metric: &Metric) -> f64 {
         metric.oriented(
@@ -527,18 +549,14 @@ impl From<&LearningCurvePoint> for Cost {
 /// The result of a simpler training method that the modes are compared with.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Baseline {
-    /// The baseline's name, such as `pooled sequential SGD`.
+    /// The baseline's name, such as `one client alone`.
     pub name: String,
     /// The final test accuracy, from 0 to 1.
     #[serde(deserialize_with = "number_or_null")]
     pub accuracy: f64,
-    /// The learning curve, as pairs of examples processed and test accuracy. It may be empty.
-    pub curve: Vec<(u64, f64)>,
     /// The final value of [`Comparison::metric`].
     #[serde(deserialize_with = "number_or_null")]
     pub metric_value: f64,
-    /// As `curve`, for [`Comparison::metric`].
-    pub metric_curve: Vec<(u64, f64)>,
     /// The context that a reader needs to interpret the result.
     pub note: String,
 }

@@ -18,7 +18,7 @@ pub(crate) enum Unit {
     Metric,
 }
 
-/// Formats a mean with its confidence interval, such as `12.3 ± 0.4 s`.
+/// Formats a mean with its confidence interval, such as `97.7 ± 0.4%`, or `12.3 s (11.9–12.7)` for a cost.
 pub(crate) fn format_mean(unit: Unit, mean: Option<Mean>) -> String {
     let Some(Mean { value, half_width, .. }) = mean else { return "–".to_owned() };
     let (divisor, suffix) = match unit {
@@ -43,6 +43,15 @@ pub(crate) fn format_mean(unit: Unit, mean: Option<Mean>) -> String {
         _ => 2,
     };
     let written = |number: f64| decimal_with_commas(number, decimals);
+    let is_cost = matches!(unit, Unit::Seconds | Unit::Duration | Unit::Count | Unit::Bytes);
+    if is_cost && let Some((low, high)) = (Mean { value, half_width, runs: 0 }).positive_bounds() {
+        let (value, low, high) = (written(value), written(low), written(high));
+        return if low == high {
+            format!("{value}{suffix}")
+        } else {
+            format!("{value}{suffix} ({low}–{high})")
+        };
+    }
     match half_width {
         // Identical values are shown with a spread of exactly 0, to distinguish them from a small spread that
         // was rounded.
@@ -55,6 +64,31 @@ pub(crate) fn format_mean(unit: Unit, mean: Option<Mean>) -> String {
 /// Formats a single value with its unit.
 pub(crate) fn format_value(unit: Unit, value: f64) -> String {
     format_mean(unit, value.is_finite().then_some(Mean { value, half_width: None, runs: 1 }))
+}
+
+/// A fraction from 0 to 1 as a whole percentage, such as `71%`.
+pub(crate) fn whole_percent(fraction: f64) -> String {
+    format!("{:.0}%", 100.0 * fraction)
+}
+
+/// A ratio with two significant digits, such as `0.25` or `1.3`, or more if it is at least 100.
+pub(crate) fn ratio(value: f64) -> String {
+    let decimals = if value >= 9.95 {
+        0
+    } else if value >= 0.995 {
+        1
+    } else if value >= 0.0995 {
+        2
+    } else {
+        3
+    };
+    decimal_with_commas(value, decimals)
+}
+
+/// The text with its first letter in upper case.
+pub(crate) fn capitalize(text: &str) -> String {
+    let mut characters = text.chars();
+    characters.next().into_iter().flat_map(char::to_uppercase).chain(characters).collect()
 }
 
 /// A fraction from 0 to 1 as a percentage, such as `97.70%`. NaN is shown as a dash.
@@ -223,11 +257,12 @@ mod tests {
     #[test]
     fn numbers_are_formatted_with_units() {
         let mean = |value, half_width| Some(Mean { value, half_width, runs: 3 });
-        assert_eq!(format_mean(Unit::Seconds, mean(12.345, Some(0.44))), "12.3 ± 0.4 s");
+        assert_eq!(format_mean(Unit::Seconds, mean(12.345, Some(0.44))), "12.3 s (11.9–12.8)");
+        assert_eq!(format_mean(Unit::Seconds, mean(4.0, Some(5.2))), "4.00 s (1.09–14.68)");
         assert_eq!(format_mean(Unit::Seconds, mean(0.5, None)), "0.50 s");
-        assert_eq!(format_mean(Unit::Count, mean(48_000.4, Some(1_200.0))), "48,000 ± 1,200");
+        assert_eq!(format_mean(Unit::Count, mean(48_000.4, Some(1_200.0))), "48,000 (46,816–49,216)");
         assert_eq!(format_mean(Unit::Count, mean(12.5, None)), "12.5");
-        assert_eq!(format_mean(Unit::Bytes, mean(1.234e9, Some(4e7))), "1.23 ± 0.04 GB");
+        assert_eq!(format_mean(Unit::Bytes, mean(1.234e9, Some(4e7))), "1.23 GB (1.19–1.27)");
         assert_eq!(format_mean(Unit::Fraction, mean(0.97712, Some(0.0005))), "97.71 ± 0.05%");
         assert_eq!(format_mean(Unit::Plain, mean(2.0, Some(0.0))), "2.00 ± 0");
         assert_eq!((compact_percent(0.97), compact_percent(0.9725)), ("97%".into(), "97.25%".into()));

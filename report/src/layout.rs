@@ -47,8 +47,6 @@ impl Column {
 pub struct Grid {
     columns: Vec<(Column, Vec<String>)>,
     widths: Vec<usize>,
-    /// The headings of the columns that did not fit.
-    pub(crate) omitted: Vec<String>,
 }
 
 impl Grid {
@@ -58,14 +56,13 @@ impl Grid {
             cells.iter().chain([&column.heading]).map(|text| display_width(text)).fold(0, usize::max)
         };
         let mut widths = Vec::from_iter(columns.iter().map(natural_width));
-        let mut omitted = Vec::new();
         while total(&widths) > width {
             let priorities = columns.iter().map(|(column, _)| column.drop_priority).zip(0..);
             let Some((1.., index)) = priorities.max() else { break };
             widths.remove(index);
-            omitted.push(columns.remove(index).0.heading);
+            columns.remove(index);
         }
-        Self { columns, widths, omitted }
+        Self { columns, widths }
     }
 
     /// Narrows the widest columns until the table fits in `width`. Their cells then wrap.

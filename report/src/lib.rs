@@ -1,23 +1,25 @@
 //! Renders the results of training runs as reports and dashboard pages.
 //!
-//! A [`Comparison`] holds the results of several training modes. `terminal`, `csv`, `json` and `html` render
-//! it, and `caveats` finds problems that could distort it. The cost to reach a target follows
+//! A [`Comparison`] holds the results of several training modes. `terminal`, `html`, `latex`, `csv` and `json`
+//! render it, and `caveats` finds problems that could distort it. The cost to reach a target follows
 //! McMahan et al. (2017). The `live` module renders the dashboard from a `LiveRun`.
 //!
 //! This crate performs no I/O: its renderers take data and return strings.
 
 mod bandwidth;
+mod causes;
 mod caveats;
-mod conclusion;
 mod csv_export;
 mod data;
 pub mod format;
 mod html;
+mod latex;
 pub mod layout;
 pub mod live;
 mod metric;
 mod narrative;
 mod overlap;
+mod overview;
 mod privacy;
 mod ranking;
 mod series;
@@ -29,7 +31,9 @@ mod table;
 mod tables;
 mod target;
 mod terminal;
+mod verdict;
 
+pub use causes::{Cause, largest_causes};
 pub use caveats::{BUDGET_TOLERANCE, caveats, inheritance_warning};
 pub use csv_export::{clients_csv, csv, csv_row, curves_csv, sweep_csv};
 pub use data::{
@@ -37,16 +41,24 @@ pub use data::{
     LearningRateSearch, ModeResult, Outcome, RunResult, Setting, SettingKind, Sweep,
 };
 pub use html::{html, is_figure, svg_figures};
+pub use latex::latex;
 pub use metric::{describe_metric, format_metric, is_accuracy_or_loss, metric_label};
 pub use sites::{SiteResult, sites_csv};
 pub use statistics::{TargetCrossing, confidence_interval, find_crossing};
 pub use terminal::terminal;
 
-/// Serializes the comparison as JSON that can be read back into a [`Comparison`].
+/// Serializes the comparison and its `verdict` as JSON that can be read back into a [`Comparison`].
 ///
 /// JSON cannot represent NaN or infinity, so a diverged loss is written as `null` and read back as NaN.
 pub fn json(comparison: &Comparison) -> String {
-    serde_json::to_string_pretty(comparison).expect("the keys are strings, and writing to memory cannot fail")
+    #[derive(serde::Serialize)]
+    struct Report<'a> {
+        verdict: Vec<String>,
+        #[serde(flatten)]
+        comparison: &'a Comparison,
+    }
+    serde_json::to_string_pretty(&Report { verdict: verdict::verdict(comparison), comparison })
+        .expect("the keys are strings, and writing to memory cannot fail")
 }
 
 #[cfg(test)]
@@ -129,7 +141,7 @@ mod tests {
             }
             comparison.modes[0].runs[0].outcome = Outcome::TimedOut { after_s: 5 };
             for text in rendered(&comparison) {
-                assert!(text.contains("best loss"), "{text}");
+                assert!(text.contains("final loss"), "{text}");
                 for word in ["ccuracy", " acc", "erplexity", "NaN", "epoch", "1 training example", "reached"]
                 {
                     assert!(!text.contains(word), "{word}: {text}");

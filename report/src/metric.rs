@@ -40,11 +40,11 @@ pub(crate) fn describe_target(metric: &Metric, target: f64) -> String {
     }
 }
 
-/// A target on the examples of `set`, such as `97% test accuracy` or `test AUC 0.75`.
+/// A target on the examples of `set`, such as `97% test accuracy` or `a test AUC of 0.75`.
 pub(crate) fn describe_goal(metric: &Metric, target: f64, set: &str) -> String {
     match metric.name.as_str() {
         ACCURACY => format!("{} {set} accuracy", compact_percent(target)),
-        _ => format!("{set} {}", describe_target(metric, target)),
+        _ => format!("a {set} {} of {target}", metric_label(metric)),
     }
 }
 

@@ -1,24 +1,37 @@
-//! Describes the setup of a comparison, and its findings beyond the conclusion.
+//! Describes the setup of a comparison, and its findings beyond the verdict.
 //!
-//! `findings` covers baselines, lost work, idle time and failed runs, and `setup_facts` lists the
-//! configuration. Both return plain text, which the terminal and HTML reports share.
+//! `findings` covers traffic, lost work and failed runs, and `setup_facts` lists the configuration.
 
 use std::collections::BTreeSet;
 
-use crate::data::{ClientContribution, Comparison, EvaluationSet, LearningRateChoice, Outcome};
-use crate::format::{self, Unit, compact_number, format_value, join_list, percent, pluralize, with_commas};
-use crate::html::axis::extent;
-use crate::metric::{describe_goal, format_metric, metric_label};
+use crate::data::{ClientContribution, Comparison, Cost, EvaluationSet, LearningRateChoice, Outcome, Sweep};
+use crate::format::{
+    self, Unit, capitalize, compact_number, format_value, join_list, percent, pluralize, with_commas,
+};
+use crate::metric::{describe_goal, metric_label};
+use crate::ranking::Leaders;
 use crate::series::{Series, all_runs, mean_client_accuracy, series};
-use crate::settings::collect_settings;
-use crate::statistics::mean;
+use crate::settings::{collect_settings, row_names};
 
-/// The findings that the conclusion omits, a sentence or two each.
+/// What a reader must know to interpret the verdict.
+pub(crate) fn conditions(comparison: &Comparison) -> Vec<String> {
+    let all = series(comparison);
+    let has_misses = comparison.sweep.is_some() && !all.iter().all(Series::always_reached_target);
+    let target = format!(
+        "The target is the best {} that {} runs reached.",
+        metric_label(&comparison.metric),
+        if has_misses { "most" } else { "all converging" }
+    );
+    comparison.target_is_default.then_some(target).into_iter().chain(comparison.estimate.clone()).collect()
+}
+
+/// The findings that the verdict omits, a sentence or two each.
 pub(crate) fn findings(comparison: &Comparison) -> Vec<String> {
     let all = series(comparison);
-    let mut findings = Vec::from_iter(compare_with_baselines(comparison, &all));
+    let mut findings = Vec::from_iter(describe_least_traffic(&all).filter(|_| comparison.sweep.is_none()));
+    findings.extend(describe_clients(comparison, &all));
+    findings.extend(all.iter().filter_map(describe_early_evaluation));
     findings.extend(all.iter().filter_map(describe_lost_work));
-    findings.extend(describe_idle_time(&all));
     findings.extend(describe_failures(&all));
     findings
 }
@@ -26,8 +39,12 @@ pub(crate) fn findings(comparison: &Comparison) -> Vec<String> {
 /// Returns the setup of the comparison as name-value pairs.
 pub(crate) fn setup_facts(comparison: &Comparison) -> Vec<(&'static str, String)> {
     let all = series(comparison);
-    let (shared, differing): (Vec<_>, Vec<_>) =
+    let (shared, mut differing): (Vec<_>, Vec<_>) =
         collect_settings(&all).into_iter().partition(|setting| setting.is_shared);
+    let distributed = all.iter().filter(|row| !row.mode.is_baseline).count();
+    differing.retain(|setting| {
+        setting.values[0].1.iter().filter(|row| !row.mode.is_baseline).count() < distributed
+    });
     // Settings that differ between rows are shown in the settings table instead.
     let unless_differing = |names: &[&str], value: String| {
         if differing.iter().any(|setting| names.contains(&setting.name)) { String::new() } else { value }
@@ -42,6 +59,7 @@ pub(crate) fn setup_facts(comparison: &Comparison) -> Vec<(&'static str, String)
         .target
         .map(|target| describe_goal(&comparison.metric, target, comparison.evaluated_on.label()));
     let shared = shared.iter().map(|setting| format!("{} {}", setting.name, setting.values[0].0));
+    let software = BTreeSet::from_iter(all_runs(&all).flat_map(|(_, run)| &run.software));
     let mut facts = vec![
         ("Model", unless_differing(&["model", "command"], comparison.model.clone())),
         ("Data", unless_differing(&["data", "validation"], describe_data(comparison))),
@@ -61,6 +79,7 @@ pub(crate) fn setup_facts(comparison: &Comparison) -> Vec<(&'static str, String)
         ),
         ("Machine", comparison.machine.clone()),
         ("Windlass", describe_versions(comparison)),
+        ("Software", Vec::from_iter(software.into_iter().cloned()).join(", ")),
         ("In all rows", Vec::from_iter(shared).join("; ")),
     ];
     facts.retain(|(_, value)| !value.is_empty());
@@ -181,24 +200,55 @@ fn describe_learning_rate_choice(comparison: &Comparison) -> String {
     }
 }
 
-fn compare_with_baselines(comparison: &Comparison, all: &[Series]) -> Option<String> {
-    let metric = &comparison.metric;
-    let ends = all.iter().filter_map(|row| row.mean_at_end(|cost| cost.value(metric))).map(|mean| mean.value);
-    let (low, high) = extent(ends);
-    if comparison.baselines.is_empty() || !low.is_finite() {
-        return None;
-    }
-    let described = comparison
-        .baselines
-        .iter()
-        .map(|baseline| format!("{} {}", baseline.name, format_metric(metric, baseline.metric_value)));
-    let described = described.collect::<Vec<_>>().join(", ");
-    let (low, high) = (format_metric(metric, low), format_metric(metric, high));
-    let (set, name) = (comparison.evaluated_on.label(), metric_label(metric));
-    Some(match low == high {
-        true => format!("Final {set} {name} was {low}. Baselines: {described}."),
-        false => format!("Final {set} {name} ranged from {low} to {high}. Baselines: {described}."),
-    })
+/// If handshakes dominate the traffic, this ranks the payload instead.
+fn describe_least_traffic(all: &[Series]) -> Option<String> {
+    let (noun, field): (_, fn(&Cost) -> f64) = match all.iter().any(Series::has_high_overhead) {
+        true => ("payload", Cost::payload_bytes),
+        false => ("traffic", Cost::wire_bytes),
+    };
+    let rows = Vec::from_iter(all.iter().filter(|row| !row.mode.is_baseline && row.always_reached_target()));
+    let leaders = Leaders::by_cost(&rows, field, |_| false);
+    let describe =
+        |row: &&Series| format!("{} with {}", row.label, row.format_cost_to_target(Unit::Bytes, field));
+    let kind = match leaders.rows.len() {
+        _ if rows.len() < 2 => return None,
+        _ if leaders.is_undecided => "undecided between ",
+        1 => "",
+        _ => "a tie between ",
+    };
+    Some(format!(
+        "Least {noun} to the target: {kind}{}.",
+        join_list(&Vec::from_iter(leaders.rows.iter().map(describe)))
+    ))
+}
+
+/// Says whether the federated rows have one client on each worker, or simulate a larger population.
+fn describe_clients(comparison: &Comparison, all: &[Series]) -> Vec<String> {
+    let describe = |row: &Series| {
+        let clients = row.mode.clients?;
+        let cohort = row.mode.setting("cohort").filter(|cohort| *cohort != clients.to_string());
+        let cohort =
+            cohort.map(|cohort| format!(", of which each round trains {cohort}")).unwrap_or_default();
+        Some(match clients == row.mode.workers {
+            true if comparison.sweep.as_ref().is_some_and(Sweep::varies_workers) => {
+                format!("each worker is one client{cohort}")
+            }
+            true => {
+                format!("each worker is one client, which makes {}{cohort}", pluralize(clients, "client"))
+            }
+            false => format!("the workers simulate {}{cohort}", pluralize(clients, "client")),
+        })
+    };
+    let sentence = |text: String| {
+        let rows = Vec::from_iter(all.iter().filter(|row| describe(row).as_ref() == Some(&text)));
+        format!("In {}, {text}.", join_list(&row_names(comparison, &rows, all)))
+    };
+    BTreeSet::from_iter(all.iter().filter_map(describe)).into_iter().map(sentence).collect()
+}
+
+fn describe_early_evaluation(row: &Series) -> Option<String> {
+    let percent = (100.0 * row.early_evaluation()?).floor();
+    Some(format!("{} was last evaluated after {percent}% of its examples.", capitalize(&row.label)))
 }
 
 fn describe_lost_work(row: &Series) -> Option<String> {
@@ -253,23 +303,6 @@ fn describe_lost_work(row: &Series) -> Option<String> {
     Some(text + ".")
 }
 
-fn describe_idle_time(all: &[Series]) -> Option<String> {
-    let idle = |row: &Series| mean(row.completed_runs().iter().flat_map(|run| &run.idle_share).copied());
-    let mut order = Vec::from_iter(all.iter().filter_map(|row| Some((row, idle(row)?.value))));
-    order.sort_by(|a, b| b.1.total_cmp(&a.1));
-    let (most, least) = (order.first()?, order.last()?);
-    if most.0.index == least.0.index {
-        return Some(format!("Workers were idle {} of the time.", percent(most.1)));
-    }
-    Some(format!(
-        "Worker idle time was highest in {} ({}) and lowest in {} ({}).",
-        most.0.label,
-        percent(most.1),
-        least.0.label,
-        percent(least.1)
-    ))
-}
-
 fn describe_failures(all: &[Series]) -> Option<String> {
     let total = all_runs(all).count();
     let bad: Vec<String> = all_runs(all)
@@ -284,17 +317,8 @@ fn describe_failures(all: &[Series]) -> Option<String> {
             format!("{} with seed {} {word}", row.label, run.seed)
         })
         .collect();
-    match (bad.len(), total) {
-        (_, 0) => None,
-        (0, 1) => Some("The run completed.".to_owned()),
-        (0, 2) => Some("Both runs completed.".to_owned()),
-        (0, _) => Some(format!("All {total} runs completed.")),
-        (count, _) => Some(format!(
-            "{count} of {} did not complete: {}.",
-            pluralize(total as u64, "run"),
-            bad.join("; ")
-        )),
-    }
+    let (count, runs) = (bad.len(), pluralize(total as u64, "run"));
+    (count > 0).then(|| format!("{count} of {runs} did not complete: {}.", bad.join("; ")))
 }
 
 #[cfg(test)]
@@ -309,7 +333,7 @@ mod tests {
     #[test]
     fn runs_that_did_not_complete_are_named() {
         let mut comparison = sample::comparison(1, 2);
-        assert!(text(&comparison).contains("Both runs completed."));
+        assert_eq!(text(&comparison), "");
         comparison.modes[0].runs[1].outcome = Outcome::Failed { reason: "killed".into() };
         assert!(text(&comparison).contains("1 of 2 runs did not complete: sync with seed 2 failed."));
     }

@@ -1,175 +1,164 @@
-//! Puts rows in order, and tells a difference from noise.
+//! Finds the best rows, and tells a difference from noise.
 
 use windlass_common::metric::{ACCURACY, AUC, Metric};
 
-use crate::format::join_list;
+use crate::data::Cost;
+use crate::format::compact_percent;
+use crate::metric::metric_label;
+use crate::series::Series;
 use crate::statistics::Mean;
 
 /// Without confidence intervals, costs that differ by at most this fraction are a tie.
 pub(crate) const COST_MARGIN: f64 = 0.1;
-/// A ranking names at least this many rows, and all that tie with them.
-const NAMED_MIN: usize = 4;
 
 /// Without confidence intervals, the largest difference from this value of a metric that is a tie.
 pub(crate) fn metric_margin(metric: &Metric, value: f64) -> f64 {
     if is_fraction(metric) { 0.005 } else { 0.01 * value.abs() }
 }
 
-/// [`metric_margin`] in words.
-pub(crate) fn describe_metric_margin(metric: &Metric) -> &'static str {
-    if is_fraction(metric) { "half a point" } else { "1%" }
+/// The rule for ties, in words.
+pub(crate) fn describe_ties(metric: &Metric, all: &[Series]) -> String {
+    if all.iter().all(|row| row.runs().len() > 1 && !row.repeats_one_run()) {
+        return "Results tie if their confidence intervals overlap.".to_owned();
+    }
+    let margin = if is_fraction(metric) { "half a point" } else { "1%" };
+    format!(
+        "With a single seed, costs tie within {}, and the {} within {margin}. Larger differences may also be due to \
+         chance.",
+        compact_percent(COST_MARGIN),
+        metric_label(metric)
+    )
 }
 
 fn is_fraction(metric: &Metric) -> bool {
     [ACCURACY, AUC].contains(&metric.name.as_str())
 }
 
+/// The rows that no other is known to beat, with the best mean first.
+pub(crate) struct Leaders<'a> {
+    pub(crate) rows: Vec<&'a Series<'a>>,
+    /// Whether some of them lead only because their true result is unknown, so that they are not known to tie.
+    pub(crate) is_undecided: bool,
+}
+
+impl<'a> Leaders<'a> {
+    /// The leaders by time to the target, among the rows whose runs all reached it.
+    pub(crate) fn by_time(rows: &[&'a Series<'a>]) -> Self {
+        Self::by_cost(rows, |cost| cost.seconds, |row| row.runs().iter().any(|run| run.time_includes_loading))
+    }
+
+    /// The same for another cost.
+    pub(crate) fn by_cost(
+        rows: &[&'a Series<'a>],
+        field: fn(&Cost) -> f64,
+        is_overstated: impl Fn(&Series) -> bool,
+    ) -> Self {
+        let entry = |&row: &&'a Series<'a>| {
+            let entry = row.mean_at_target(field).map_or(Entry::UNKNOWN, Entry::of_cost);
+            let is_bound = entry.is_bound || row.has_upper_bound() || is_overstated(row);
+            row.always_reached_target().then_some((row, Entry { is_bound, ..entry }))
+        };
+        Self::of(rows.iter().filter_map(entry).collect())
+    }
+
+    /// The leaders by the final value of a metric.
+    pub(crate) fn by_result(rows: &[&'a Series<'a>], metric: &Metric) -> Self {
+        let entry = |&row: &&'a Series<'a>| match row.mean_at_end(|cost| cost.value(metric)) {
+            Some(mean) => Some((row, Entry::of_metric(metric, mean))),
+            None => row.early_evaluation().map(|_| (row, Entry::UNKNOWN)),
+        };
+        Self::of(rows.iter().filter_map(entry).collect())
+    }
+
+    pub(crate) fn has(&self, row: &Series) -> bool {
+        self.rows.iter().any(|leader| leader.index == row.index)
+    }
+
+    fn of(entries: Vec<(&'a Series<'a>, Entry)>) -> Self {
+        let leaders = unbeaten(entries);
+        let is_undecided = leaders.len() > 1 && leaders.iter().any(|(_, entry)| entry.is_bound);
+        Self { rows: leaders.into_iter().map(|(row, _)| row).collect(), is_undecided }
+    }
+}
+
 /// A row's result. Lower is better.
-pub(crate) struct Entry {
-    pub(crate) description: String,
-    pub(crate) mean: Mean,
+#[derive(Clone, Copy)]
+struct Entry {
+    value: f64,
+    /// The confidence interval.
+    bounds: Option<(f64, f64)>,
     /// The largest difference that is a tie if there is no confidence interval.
-    pub(crate) margin: f64,
+    margin: f64,
     /// Whether the true result may be better.
-    pub(crate) is_bound: bool,
+    is_bound: bool,
 }
 
 impl Entry {
-    fn ties_with(&self, other: &Self) -> bool {
-        let (better, worse) = if self.mean.value <= other.mean.value { (self, other) } else { (other, self) };
-        let margin = match (better.mean.half_width, worse.mean.half_width) {
-            (Some(own), Some(other)) => own + other,
-            (own, other) => own.or(other).unwrap_or(0.0).max(better.margin),
-        };
-        // The factor keeps rounding errors from deciding.
-        worse.mean.value - better.mean.value <= margin * (1.0 + 1e-9)
-    }
-}
+    const UNKNOWN: Self = Self { value: f64::INFINITY, bounds: None, margin: 0.0, is_bound: true };
 
-/// What the results allow to say, each with the rows in words.
-#[derive(Debug, PartialEq)]
-pub(crate) enum Verdict {
-    Single(String),
-    Winner(String),
-    /// Several rows could be the best.
-    Tie(String),
-    /// No order is known, because of rows that could be better than they seem.
-    Undecided(String),
-}
-
-/// Ranks at least one entry.
-pub(crate) fn rank(mut entries: Vec<Entry>) -> Verdict {
-    entries.sort_by(|a, b| a.mean.value.total_cmp(&b.mean.value));
-    let mut uncertain = Vec::new();
-    while let Some(index) = most_uncertain(&entries) {
-        uncertain.push(entries.remove(index));
-    }
-    let could_win = uncertain.iter().any(|entry| entry.ties_with(&entries[0]));
-    let rest = if uncertain.is_empty() {
-        String::new()
-    } else {
-        format!("; too uncertain to rank: {}", list(&uncertain))
-    };
-    match order(entries) {
-        Verdict::Single(text) => Verdict::Single(text),
-        Verdict::Winner(text) if !could_win => Verdict::Winner(text + &rest),
-        Verdict::Winner(text) | Verdict::Tie(text) => Verdict::Tie(text + &rest),
-        Verdict::Undecided(text) => Verdict::Undecided(text + &rest),
-    }
-}
-
-/// The entry with the widest confidence interval among those that tie with two entries that differ from each other.
-/// No place in the order would be right for it.
-fn most_uncertain(entries: &[Entry]) -> Option<usize> {
-    let spans_a_difference = |entry: &Entry| {
-        let tied = || entries.iter().filter(|other| entry.ties_with(other));
-        !entry.is_bound && tied().any(|one| tied().any(|other| !one.ties_with(other)))
-    };
-    let candidates = entries.iter().enumerate().filter(|(_, entry)| spans_a_difference(entry));
-    let widths = candidates.filter_map(|(index, entry)| Some((index, entry.mean.half_width?)));
-    widths.max_by(|a, b| a.1.total_cmp(&b.1)).map(|(index, _)| index)
-}
-
-fn list(entries: &[Entry]) -> String {
-    join_list(&Vec::from_iter(entries.iter().map(|entry| &entry.description)))
-}
-
-/// Groups sorted entries into ties.
-fn order(mut entries: Vec<Entry>) -> Verdict {
-    if entries.len() == 1 {
-        return Verdict::Single(list(&entries));
-    }
-    // Any bound could be the best, so the order is known only after the last one.
-    let last_bound = entries.iter().rposition(|entry| entry.is_bound).unwrap_or(0);
-    let (mut groups, mut named) = (Vec::<Vec<Entry>>::new(), 0);
-    while !entries.is_empty() && named < NAMED_MIN {
-        let mut group = Vec::from_iter(entries.drain(..=if groups.is_empty() { last_bound } else { 0 }));
-        let ties = |other: &mut Entry| group.iter().any(|entry| entry.ties_with(other));
-        let tied = Vec::from_iter(entries.extract_if(.., ties));
-        group.extend(tied);
-        named += group.len();
-        groups.push(group);
-    }
-    // A bound that is close to another row may be far better than it, so they are not known to tie.
-    let is_undecided = groups[0].len() > 1 && groups[0].iter().any(|entry| entry.is_bound);
-    if is_undecided && groups.len() == 1 {
-        return Verdict::Undecided(list(&groups[0]));
-    }
-    let mut text = String::new();
-    for (index, group) in groups.iter().enumerate() {
-        text += ["", ", followed by ", ", then "][index.min(2)];
-        if group.len() > 1 {
-            text += if index == 0 && is_undecided { "undecided between " } else { "a tie between " };
+    fn of_cost(mean: Mean) -> Self {
+        Self {
+            value: mean.value,
+            bounds: mean.positive_bounds(),
+            margin: COST_MARGIN * mean.value,
+            is_bound: false,
         }
-        text += &list(group);
     }
-    if groups[0].len() > 1 { Verdict::Tie(text) } else { Verdict::Winner(text) }
+
+    fn of_metric(metric: &Metric, mean: Mean) -> Self {
+        let value = -metric.oriented(mean.value);
+        let bounds = mean.half_width.map(|half| (value - half, value + half));
+        Self { value, bounds, margin: metric_margin(metric, value), is_bound: false }
+    }
+
+    fn beats(&self, other: &Self) -> bool {
+        let gap = other.bounds.map_or(other.value, |it| it.0) - self.bounds.map_or(self.value, |it| it.1);
+        let has_intervals = self.bounds.is_some() && other.bounds.is_some();
+        // The factor keeps rounding errors from deciding.
+        let exceeds_margin = other.value - self.value > self.margin * (1.0 + 1e-9);
+        !other.is_bound && gap > 0.0 && (has_intervals || exceeds_margin)
+    }
+}
+
+fn unbeaten<T>(mut entries: Vec<(T, Entry)>) -> Vec<(T, Entry)> {
+    let all = Vec::from_iter(entries.iter().map(|(_, entry)| *entry));
+    entries.retain(|(_, entry)| !all.iter().any(|other| other.beats(entry)));
+    entries.sort_by(|a, b| a.1.value.total_cmp(&b.1.value));
+    entries
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn verdict(rows: &[&str]) -> Verdict {
-        let entry = |row: &&str| {
-            let mut numbers = row.trim_start_matches('≤').split('±').map(|number| number.parse().unwrap());
-            Entry {
-                description: row.to_string(),
-                mean: Mean { value: numbers.next().unwrap(), half_width: numbers.next(), runs: 1 },
-                margin: 1.0,
-                is_bound: row.starts_with('≤'),
-            }
+    fn leaders(rows: &str) -> String {
+        let entry = |row| {
+            let mut numbers =
+                str::trim_start_matches(row, '≤').split('±').map(|number| number.parse().unwrap());
+            let mean = Mean { value: numbers.next().unwrap(), half_width: numbers.next(), runs: 1 };
+            (row, Entry { is_bound: row.starts_with('≤'), ..Entry::of_cost(mean) })
         };
-        rank(rows.iter().map(entry).collect())
+        Vec::from_iter(unbeaten(rows.split(' ').map(entry).collect()).into_iter().map(|(row, _)| row))
+            .join(" ")
     }
 
     #[test]
-    fn a_row_follows_only_rows_whose_intervals_lie_below_its_own() {
-        assert_eq!(
-            verdict(&["10±1", "20±1", "40±32"]),
-            Verdict::Tie("10±1, followed by 20±1; too uncertain to rank: 40±32".into())
-        );
-        assert_eq!(
-            verdict(&["10±1", "11±1", "30±19", "31±2"]),
-            Verdict::Tie(
-                "a tie between 10±1 and 11±1, followed by 31±2; too uncertain to rank: 30±19".into()
-            )
-        );
-        assert_eq!(
-            verdict(&["1±1", "10±1", "13±3", "16±1"]),
-            Verdict::Winner("1±1, followed by 10±1, then 16±1; too uncertain to rank: 13±3".into())
-        );
-        assert_eq!(verdict(&["10±1", "40±32"]), Verdict::Tie("a tie between 10±1 and 40±32".into()));
+    fn a_row_leads_unless_another_interval_lies_below_its_own() {
+        assert_eq!(leaders("20±1 10±1 40±8"), "10±1");
+        assert_eq!(leaders("10±1 20±1 40±80"), "10±1 40±80");
+        assert_eq!(leaders("10±0.1 10.5±0.1"), "10±0.1");
+        assert_eq!(leaders("9±20 10±1 20±1"), "9±20 10±1");
     }
 
     #[test]
-    fn an_upper_bound_can_win_but_cannot_tie() {
-        assert_eq!(verdict(&["10", "11"]), Verdict::Tie("a tie between 10 and 11".into()));
-        assert_eq!(verdict(&["≤10", "20"]), Verdict::Winner("≤10, followed by 20".into()));
-        assert_eq!(verdict(&["≤10", "11"]), Verdict::Undecided("≤10 and 11".into()));
-        assert_eq!(
-            verdict(&["≤10", "11", "20"]),
-            Verdict::Tie("undecided between ≤10 and 11, followed by 20".into())
-        );
+    fn without_intervals_the_margin_decides() {
+        assert_eq!(leaders("11.5 11 10"), "10 11");
+        assert_eq!(leaders("10±0.1 10.5 12"), "10±0.1 10.5");
+    }
+
+    #[test]
+    fn an_upper_bound_can_win_but_cannot_lose() {
+        assert_eq!(leaders("≤10 20"), "≤10");
+        assert_eq!(leaders("10 20 ≤30"), "10 ≤30");
     }
 }

@@ -25,6 +25,8 @@ pub(crate) struct Series<'a> {
     /// The mode's name, plus whatever distinguishes this row from others of that mode, except the learning
     /// rate and the sweep value.
     pub(crate) name: String,
+    /// `name` with the learning rate, if that tells the row from another.
+    pub(crate) full_name: String,
     /// A display name that is unique among the rows.
     pub(crate) label: String,
     /// The settings and runs of the training mode in this row.
@@ -68,13 +70,15 @@ pub(crate) fn series(comparison: &Comparison) -> Vec<Series<'_>> {
         } else {
             name.clone()
         };
-        if let (Some(flag), Some(value)) = (swept, &mode.sweep_value) {
+        let full_name = label.clone();
+        let varying = swept.filter(|&flag| !mode.is_baseline || flag != "workers");
+        if let (Some(flag), Some(value)) = (varying, &mode.sweep_value) {
             label.push_str(&format!(" at {flag}={value}"));
         }
         let same = labels.iter().filter(|other| **other == label).count();
         labels.push(label.clone());
         let label = if same == 0 { label } else { format!("{label} ({})", same + 1) };
-        all.push(Series { index, color_index, name, label, mode });
+        all.push(Series { index, color_index, name, full_name, label, mode });
     }
     all
 }
@@ -123,6 +127,12 @@ impl<'a> Series<'a> {
     /// Whether there are runs, and all of them reached the target.
     pub(crate) fn always_reached_target(&self) -> bool {
         !self.runs().is_empty() && self.costs_at_target().len() == self.runs().len()
+    }
+
+    /// Whether the workers have a real or a simulated machine each, or at least more than one in total.
+    pub(crate) fn is_on_cluster(&self) -> bool {
+        let has_nodes = self.mode.setting("nodes").is_some_and(|nodes| nodes != "1");
+        self.mode.workers > 1 && (has_nodes || self.mode.setting("simulate").is_some())
     }
 
     /// Whether the cost to the target is only an upper bound in some run.
@@ -234,6 +244,14 @@ impl<'a> Series<'a> {
         self.runs().iter().any(|run| !run.client_contributions.is_empty())
     }
 
+    /// Whether any update was late or did not arrive.
+    pub(crate) fn has_lost_updates(&self) -> bool {
+        self.runs().iter().any(|run| {
+            run.pushes_late + run.examples_late + run.rounds_abandoned > 0
+                || run.client_contributions.iter().any(|client| client.aggregated < client.asked)
+        })
+    }
+
     /// Returns the number of examples in late pushes over all runs, and their fraction of all examples
     /// processed.
     pub(crate) fn wasted_examples(&self) -> (u64, Option<f64>) {
@@ -292,6 +310,11 @@ impl<'a> Series<'a> {
 /// Every run, with its row.
 pub(crate) fn all_runs<'a>(all: &'a [Series<'a>]) -> impl Iterator<Item = (&'a Series<'a>, &'a RunResult)> {
     all.iter().flat_map(|row| row.runs().iter().map(move |run| (row, run)))
+}
+
+/// Whether any run has applied a stale push.
+pub(crate) fn has_staleness(all: &[Series]) -> bool {
+    all_runs(all).any(|(_, run)| run.staleness_mean > 0.0)
 }
 
 /// Returns the mean accuracy over the clients for which it was measured.

@@ -25,6 +25,14 @@ pub(crate) struct Mean {
     pub(crate) runs: usize,
 }
 
+impl Mean {
+    /// The confidence interval of a cost. It is that of the mean's logarithm (the delta method), so it stays above zero.
+    pub(crate) fn positive_bounds(self) -> Option<(f64, f64)> {
+        let factor = if self.value > 0.0 { (self.half_width? / self.value).exp() } else { 1.0 };
+        self.half_width.map(|_| (self.value / factor, self.value * factor))
+    }
+}
+
 /// Returns the mean of the finite values with its confidence interval, or `None` if there are no finite
 /// values.
 pub(crate) fn mean(values: impl IntoIterator<Item = f64>) -> Option<Mean> {
@@ -74,8 +82,8 @@ pub struct TargetCrossing {
 /// crossing is interpolated between the two evaluations around it.
 ///
 /// A metric improves too steeply at first to interpolate from the untrained model. If the first evaluation of a
-/// trained model is past the target, its cost is returned as an upper bound. Evaluations without a finite
-/// value are skipped.
+/// trained model is past the target, its cost is returned as an upper bound, unless it is of the first step or
+/// round. Evaluations without a finite value are skipped.
 pub fn find_crossing(curve: &[LearningCurvePoint], metric: &Metric, target: f64) -> Option<TargetCrossing> {
     let goal = metric.oriented(target);
     let values = curve.iter().map(|point| (point, metric.oriented(point.value(metric))));
@@ -86,7 +94,7 @@ pub fn find_crossing(curve: &[LearningCurvePoint], metric: &Metric, target: f64)
             continue;
         }
         return Some(match before.filter(|(previous, _)| previous.steps > 0) {
-            None => TargetCrossing { cost: Cost::from(point), is_upper_bound: point.steps > 0 },
+            None => TargetCrossing { cost: Cost::from(point), is_upper_bound: point.steps > 1 },
             Some((previous, best)) => {
                 // `best` is below the target and this point is not, so the divisor is positive.
                 let fraction = (goal - best) / (value - best);
@@ -223,12 +231,13 @@ mod tests {
             find_crossing(curve, &Metric::default(), 0.5).map(|at| (at.cost.steps, at.is_upper_bound))
         };
         assert_eq!(found(&curve(&[0.5])), Some((0.0, false)), "the initial model costs nothing");
+        assert_eq!(found(&curve(&[0.2, 0.9])), Some((1.0, false)), "no model precedes the first round");
         assert_eq!(
-            found(&curve(&[0.2, 0.9])),
-            Some((1.0, true)),
+            found(&curve(&[0.2, f64::NAN, 0.9])),
+            Some((2.0, true)),
             "must not interpolate from the untrained model"
         );
-        assert_eq!(found(&curve(&[0.2, 0.9])[1..]), Some((1.0, true)));
+        assert_eq!(found(&curve(&[0.2, 0.3, 0.9])[2..]), Some((2.0, true)));
         // The crossing is halfway between steps 1 and 3.
         assert_eq!(found(&curve(&[0.1, 0.25, f64::NAN, 0.75])), Some((2.0, false)));
         assert_eq!(find_crossing(&curve(&[f64::NAN]), &Metric::default(), 0.4), None);

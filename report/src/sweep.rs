@@ -12,9 +12,11 @@ pub(crate) struct SweepLine<'a> {
     pub(crate) first_row: &'a Series<'a>,
     /// The row at each value of the sweep.
     pub(crate) rows: Vec<Option<&'a Series<'a>>>,
+    /// The single worker, if it has a throughput.
+    alone: Option<&'a Series<'a>>,
 }
 
-/// How much faster a row is than the same mode with the fewest workers.
+/// How much faster a row is than one worker, or without that row, than the same mode with the fewest workers.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Scaling {
     /// The ratio of the throughputs.
@@ -42,9 +44,24 @@ pub(crate) fn split_by_sweep_value(comparison: &Comparison) -> Vec<(Option<&str>
     sweep.values.iter().map(|value| (Some(value.as_str()), part(value))).collect()
 }
 
+/// The groups of rows that compete, each with its sweep value. The number of workers is a choice, so in a sweep over
+/// workers, all rows compete.
+pub(crate) fn contests<'a, 'b>(
+    comparison: &'b Comparison,
+    all: &'a [Series<'a>],
+) -> Vec<(Option<&'b str>, Vec<&'a Series<'a>>)> {
+    let Some(sweep) = comparison.sweep.as_ref().filter(|sweep| !sweep.varies_workers()) else {
+        return vec![(None, all.iter().collect())];
+    };
+    let rows =
+        |value: &String| all.iter().filter(|row| row.mode.sweep_value.as_ref() == Some(value)).collect();
+    sweep.values.iter().map(|value| (Some(value.as_str()), rows(value))).collect()
+}
+
 /// One line per mode. If a mode has several rows at one value, each starts its own line.
 pub(crate) fn sweep_lines<'a>(sweep: &Sweep, all: &'a [Series<'a>]) -> Vec<SweepLine<'a>> {
     let mut lines: Vec<SweepLine> = Vec::new();
+    let alone = all.iter().find(|row| row.mode.is_baseline && throughput(row).is_some());
     for row in all {
         let is_own = |value: &String| Some(value) == row.mode.sweep_value.as_ref();
         let Some(value_index) = sweep.values.iter().position(is_own) else { continue };
@@ -57,7 +74,7 @@ pub(crate) fn sweep_lines<'a>(sweep: &Sweep, all: &'a [Series<'a>]) -> Vec<Sweep
             } else {
                 row.name.clone()
             };
-            lines.push(SweepLine { name, first_row: row, rows: vec![None; sweep.values.len()] });
+            lines.push(SweepLine { name, first_row: row, rows: vec![None; sweep.values.len()], alone });
             lines.len() - 1
         });
         lines[index].rows[value_index] = Some(row);
@@ -83,9 +100,9 @@ impl<'a> SweepLine<'a> {
         self.rows.iter().flatten().copied().filter(|row| throughput(row).is_some())
     }
 
-    /// The measured row with the fewest workers, which the others are compared with.
+    /// The row that the others are compared with.
     pub(crate) fn baseline_row(&self) -> Option<&'a Series<'a>> {
-        self.rows_with_throughput().min_by_key(|row| row.mode.workers)
+        self.alone.or_else(|| self.rows_with_throughput().min_by_key(|row| row.mode.workers))
     }
 
     pub(crate) fn scaling(&self, row: &Series) -> Option<Scaling> {
@@ -103,7 +120,7 @@ mod tests {
     use crate::series::series;
 
     #[test]
-    fn scaling_is_relative_to_the_fewest_workers_that_completed() {
+    fn scaling_is_relative_to_one_worker_or_else_to_the_fewest_that_completed() {
         let mut comparison = sample::sweep(&[8, 1, 2], 1);
         for (row, examples_per_s) in [(0, 450.0), (2, 100.0), (4, 150.0)] {
             comparison.modes[row].runs[0].examples_per_s = examples_per_s;
@@ -115,5 +132,7 @@ mod tests {
         assert_eq!(at_eight(&comparison), Scaling { speedup: 4.5, efficiency: 0.5625 });
         comparison.modes[2].runs[0].outcome = Outcome::TimedOut { after_s: 1 };
         assert_eq!(at_eight(&comparison), Scaling { speedup: 3.0, efficiency: 0.75 });
+        (comparison.modes[3].is_baseline, comparison.modes[3].runs[0].examples_per_s) = (true, 90.0);
+        assert_eq!(at_eight(&comparison), Scaling { speedup: 5.0, efficiency: 0.625 });
     }
 }

@@ -3,8 +3,8 @@
 //! The `html` module renders the same `Table` type. If a table is too wide, its least important columns are
 //! dropped and named in a note, and then its cells are wrapped.
 
+use crate::layout::Grid;
 pub(crate) use crate::layout::{Align, Column};
-use crate::layout::{Grid, wrap};
 
 /// One row, which may belong to a series.
 #[derive(Debug)]
@@ -61,8 +61,8 @@ impl<T: Copy> TableBuilder<T> {
 }
 
 impl Table {
-    /// Renders the table within `width` characters. If necessary, less important columns are dropped and
-    /// listed in a note, and then the widest columns are wrapped.
+    /// Renders the cells within `width` characters. If necessary, less important columns are dropped, and then the
+    /// widest columns are wrapped.
     pub(crate) fn render_text(&self, width: usize) -> String {
         let with_cells = |(at, column): (usize, &Column)| {
             column.clone().of(self.rows.iter().map(|row| row.cells[at].clone()))
@@ -71,16 +71,7 @@ impl Table {
         grid.narrow_to(width);
         let mut lines = grid.rows();
         lines.insert(1, grid.rule());
-        let mut text = format!("{}\n\n{}\n", self.title, lines.join("\n"));
-        let mut notes = self.notes.clone();
-        if !grid.omitted.is_empty() {
-            notes.push(format!("Not shown at this width: {}.", grid.omitted.join(", ")));
-        }
-        for (i, note) in notes.iter().enumerate() {
-            text.push_str(if i == 0 { "\n" } else { "" });
-            text.push_str(&format!("{}\n", wrap(note, width, "").join("\n")));
-        }
-        text
+        lines.join("\n") + "\n"
     }
 }
 
@@ -104,32 +95,23 @@ mod tests {
 
     #[test]
     fn a_table_is_aligned() {
-        let expected = "At the end
-
+        let expected = "\
 mode                  time  payload
 ──────────────────  ──────  ───────
 sync                 9.0 s  1.25 GB
 a rather long mode  12.0 s  1.25 GB
-
-Means over 3 runs.
 ";
         assert_eq!(table().render_text(80), expected);
     }
 
     #[test]
     fn wide_table_drops_columns_then_wraps() {
-        let expected = "At the end
-
+        let expected = "\
 mode         time
 ─────────  ──────
 sync        9.0 s
 a rather   12.0 s
 long mode
-
-Means over 3
-runs.
-Not shown at this
-width: payload.
 ";
         assert_eq!(table().render_text(17), expected);
     }

@@ -1,7 +1,6 @@
-//! Builds the tables of a report.
+//! Builds the detailed tables of a report.
 //!
-//! `tables` returns the detailed tables for the terminal and HTML reports, and `overview` returns the
-//! terminal's summary. Tables without rows and columns without values are omitted.
+//! These follow the [main table](crate::overview). A table or a column is omitted if it has nothing to tell.
 
 use windlass_common::metric::{ACCURACY, AUC, LOG_LOSS, LOSS, Metric};
 
@@ -9,10 +8,11 @@ use crate::data::{ClientContribution, Comparison, Cost, EvaluationSet, Outcome, 
 use crate::format::{Unit, format_mean, format_value, percent, with_commas};
 use crate::metric::{describe_goal, format_metric, metric_label, unit_of};
 use crate::privacy;
-use crate::series::{MISSING, Series, all_runs, describe_outcome, mean_client_accuracy, series};
+use crate::series::{
+    MISSING, Series, all_runs, describe_outcome, has_staleness, mean_client_accuracy, series,
+};
 use crate::settings::collect_settings;
 use crate::sites::sites_table;
-use crate::statistics::mean;
 use crate::sweep::{scaled_rows, throughput};
 use crate::table::{Column, Table, TableBuilder};
 
@@ -32,23 +32,6 @@ pub(crate) fn tables(comparison: &Comparison) -> Vec<Table> {
     all_tables.into_iter().flatten().collect()
 }
 
-/// The main results of every row, without notes.
-pub(crate) fn overview(comparison: &Comparison) -> Option<Table> {
-    let all = series(comparison);
-    let mut table = series_table("Summary", comparison, &all, |row| row);
-    let end = |row: &Series, unit, field: &dyn Fn(&Cost) -> f64| format_mean(unit, row.mean_at_end(field));
-    for metric in &shown_metrics(comparison, &[AUC]) {
-        let column = Column::right(metric_label(metric), 0);
-        table.add(column, |row| end(row, unit_of(metric), &|cost| cost.value(metric)));
-    }
-    privacy::add_columns(&mut table, &all);
-    table.add(Column::right("time to target", 0), |row| time_to_target(comparison, row));
-    table.add(Column::right("time", 0), |row| end(row, Unit::Seconds, &|cost| cost.seconds));
-    table.add(Column::right("examples/s", 2), |row| format_mean(Unit::Count, throughput(row)));
-    table.add(Column::right("traffic", 1), |row| end(row, Unit::Bytes, &Cost::wire_bytes));
-    table.finish()
-}
-
 /// The metric that ranks the rows, followed by those of `others` that some final model has.
 fn shown_metrics(comparison: &Comparison, others: &[&str]) -> Vec<Metric> {
     let (first, all) = (comparison.shown_metric(), series(comparison));
@@ -58,16 +41,13 @@ fn shown_metrics(comparison: &Comparison, others: &[&str]) -> Vec<Metric> {
     std::iter::once(first.clone()).chain(others).collect()
 }
 
-const CONFIDENCE_INTERVAL_NOTE: &str = "Results are means over seeds. ± gives the 95% confidence interval (Student's t) and is \
-                         omitted for a single run.";
-
 /// The footnote that explains the "as separate clients" traffic column.
 const SEPARATE_CLIENTS_NOTE: &str = "A worker that simulates several clients shares downloads among them. \"As separate \
                                 clients\" is calculated, not measured: the uploaded payload, plus one whole model for \
                                 each client that trains, without protocol overhead.";
 
 /// Starts a table with the columns that identify the row of each item.
-fn series_table<'a, T: Copy>(
+pub(crate) fn series_table<'a, T: Copy>(
     title: &'static str,
     comparison: &Comparison,
     items: impl IntoIterator<Item = T>,
@@ -78,12 +58,8 @@ fn series_table<'a, T: Copy>(
     let swept = comparison.sweep.as_ref().map_or("", |sweep| &sweep.flag);
     table.add(Column::left(kind, 0), |item| row_of(item).name.clone());
     table.add(Column::left(swept, 0), |item| row_of(item).mode.sweep_value.clone());
-    table.add(Column::left("lr", 0), |item| row_of(item).learning_rate_label());
+    table.add(Column::left("lr", 3), |item| row_of(item).learning_rate_label());
     table
-}
-
-fn time_to_target(comparison: &Comparison, row: &Series) -> Option<String> {
-    comparison.target.map(|_| row.format_cost_to_target(Unit::Seconds, |cost| cost.seconds))
 }
 
 fn scaling_table(comparison: &Comparison, all: &[Series]) -> Option<Table> {
@@ -96,22 +72,22 @@ fn scaling_table(comparison: &Comparison, all: &[Series]) -> Option<Table> {
     table.add(Column::right("efficiency", 0), |(_, scaling)| {
         percent(scaling.map_or(f64::NAN, |scaling| scaling.efficiency))
     });
-    table.add(Column::right("time to target", 0), |(row, _)| time_to_target(comparison, row));
     table.add(Column::right("processes per core", 0), |(Series { mode, .. }, _)| {
         mode.cores.map(|cores| format!("{:.1}", (mode.workers + mode.servers) as f64 / cores as f64))
     });
-    table.note(
-        "Speedup is the throughput relative to the same mode with the fewest workers. Efficiency is the \
-         speedup divided by the ratio of workers.",
-    );
+    let has_one_worker = all.iter().any(|row| row.mode.is_baseline && throughput(row).is_some());
+    let reference = if has_one_worker { "one worker" } else { "the same mode with the fewest workers" };
+    table.note(&format!(
+        "Speedup is the throughput relative to {reference}. Efficiency is the speedup divided by the ratio of workers."
+    ));
     table.finish()
 }
 
-/// The batch sizes, and every setting that is not the same in all rows.
+/// Every setting that is not the same in all rows.
 fn settings_table(comparison: &Comparison, all: &[Series]) -> Option<Table> {
     let settings = collect_settings(all);
-    let shown = settings.iter().filter(|setting| !setting.is_shared || setting.name.contains("batch"));
-    let mut table = TableBuilder::new("Batch sizes, and settings that differ", shown, |_| None);
+    let shown = settings.iter().filter(|setting| !setting.is_shared);
+    let mut table = TableBuilder::new("Settings that differ", shown, |_| None);
     table.add(Column::left("setting", 0), |setting| setting.name.to_owned());
     table.add(Column::left("values", 0), |setting| setting.describe(comparison, all));
     table.note(
@@ -122,21 +98,20 @@ fn settings_table(comparison: &Comparison, all: &[Series]) -> Option<Table> {
 }
 
 fn cost_to_target_table(comparison: &Comparison, all: &[Series]) -> Option<Table> {
-    let target = comparison.target?;
+    let target = comparison.target.filter(|_| all.iter().any(|row| !row.costs_at_target().is_empty()))?;
     let mut table = series_table("Cost to reach the target", comparison, all, |row| row);
     let cost = |unit, field| move |row: &Series| row.format_cost_to_target(unit, field);
     table.add(Column::left("reached", 0), |row| {
-        format!("{} of {}", row.costs_at_target().len(), row.runs().len())
+        let has_misses = !all.iter().all(Series::always_reached_target);
+        has_misses.then(|| format!("{} of {}", row.costs_at_target().len(), row.runs().len()))
     });
-    table.add(Column::right("time", 0), cost(Unit::Seconds, |cost| cost.seconds));
+    table.add(Column::right("time", 0), cost(Unit::Duration, |cost| cost.seconds));
     table.add(Column::right("steps", 2), cost(Unit::Count, |cost| cost.steps));
     table.add(Column::right("pushes", 5), cost(Unit::Count, |cost| cost.pushes));
     table.add(Column::right("examples", 1), cost(Unit::Count, |cost| cost.gradient_evaluations));
     table.add(Column::right("traffic", 0), cost(Unit::Bytes, Cost::wire_bytes));
     let separate = cost(Unit::Bytes, |cost| cost.separate_client_bytes);
     table.add(Column::right("as separate clients", 1), |row| row.simulates_clients().then(|| separate(row)));
-    table.add(Column::right("upload", 6), cost(Unit::Bytes, |cost| cost.wire_bytes_up));
-    table.add(Column::right("download", 6), cost(Unit::Bytes, |cost| cost.wire_bytes_down));
     table.add(Column::right("payload", 4), cost(Unit::Bytes, Cost::payload_bytes));
     table.note(&format!(
         "The target is {}. The point at which a run reaches it is interpolated between \
@@ -144,7 +119,6 @@ fn cost_to_target_table(comparison: &Comparison, all: &[Series]) -> Option<Table
         describe_goal(&comparison.metric, target, comparison.evaluated_on.label()),
         metric_label(&comparison.metric)
     ));
-    table.note(CONFIDENCE_INTERVAL_NOTE);
     if all.iter().any(|row| row.costs_at_target().len() < row.runs().len()) {
         table.note(
             "Runs that missed the target are excluded from the mean, which makes their mode look better.",
@@ -156,8 +130,9 @@ fn cost_to_target_table(comparison: &Comparison, all: &[Series]) -> Option<Table
 fn final_results_table(comparison: &Comparison, all: &[Series]) -> Option<Table> {
     let mut table = series_table("Final results", comparison, all, |row| row);
     let metrics = shown_metrics(comparison, &[ACCURACY, AUC, LOSS]);
+    let has_failures = all.iter().any(|row| row.completed_runs().len() < row.runs().len());
     table.add(Column::left("completed", 0), |row| {
-        format!("{} of {}", row.completed_runs().len(), row.runs().len())
+        has_failures.then(|| format!("{} of {}", row.completed_runs().len(), row.runs().len()))
     });
     for metric in &metrics {
         table.add(Column::right(metric_label(metric), 0), at_end(unit_of(metric), |cost| cost.value(metric)));
@@ -168,19 +143,18 @@ fn final_results_table(comparison: &Comparison, all: &[Series]) -> Option<Table>
         let best = over_completed(unit_of(&metrics[0]), |run| run.best(&metrics[0]));
         table.add(Column::right(&format!("best {}", metric_label(&metrics[0])), 5), best);
     }
-    table.add(Column::right("time", 0), at_end(Unit::Seconds, |cost| cost.seconds));
+    table.add(Column::right("time", 0), at_end(Unit::Duration, |cost| cost.seconds));
     table.add(Column::right("examples", 2), at_end(Unit::Count, |cost| cost.gradient_evaluations));
     table.add(Column::right("examples/s", 4), |row| format_mean(Unit::Count, throughput(row)));
     table.add(Column::right("traffic", 1), at_end(Unit::Bytes, Cost::wire_bytes));
     let separate = at_end(Unit::Bytes, |cost| cost.separate_client_bytes);
     let column = Column::right("as separate clients", if comparison.target.is_some() { 4 } else { 2 });
     table.add(column, |row| row.simulates_clients().then(|| separate(row)));
-    table.add(Column::right("staleness", 3), over_completed(Unit::Plain, |run| run.staleness_mean));
-    table.add(Column::right("staleness p95", 6), over_completed(Unit::Plain, |run| run.staleness_p95));
-    let idle = |run: &RunResult| mean(run.idle_share.iter().copied()).map_or(f64::NAN, |mean| mean.value);
-    table.add(Column::right("idle", 3), over_completed(Unit::Fraction, idle));
-    table.note(CONFIDENCE_INTERVAL_NOTE);
-    if all.iter().any(|row| row.completed_runs().len() < row.runs().len()) {
+    if has_staleness(all) {
+        table.add(Column::right("staleness", 3), over_completed(Unit::Plain, |run| run.staleness_mean));
+        table.add(Column::right("staleness p95", 6), over_completed(Unit::Plain, |run| run.staleness_p95));
+    }
+    if has_failures {
         table.note("Runs that did not complete are excluded from the means and listed separately.");
     }
     if all.iter().any(Series::simulates_clients) {
@@ -189,7 +163,7 @@ fn final_results_table(comparison: &Comparison, all: &[Series]) -> Option<Table>
     table.finish()
 }
 
-fn at_end(unit: Unit, field: impl Fn(&Cost) -> f64) -> impl Fn(&Series) -> String {
+pub(crate) fn at_end(unit: Unit, field: impl Fn(&Cost) -> f64) -> impl Fn(&Series) -> String {
     move |row| match row.mean_at_end(&field) {
         None if !row.completed_runs().is_empty() => MISSING.to_owned(),
         mean => format_mean(unit, mean),
@@ -218,7 +192,7 @@ fn incomplete_runs_table(comparison: &Comparison, all: &[Series]) -> Option<Tabl
 
 fn baselines_table(comparison: &Comparison) -> Option<Table> {
     let metric = &comparison.metric;
-    let mut table = TableBuilder::new("Baselines", &comparison.baselines, |_| None);
+    let mut table = TableBuilder::new("Clients that train alone", &comparison.baselines, |_| None);
     table.add(Column::left("baseline", 0), |baseline| baseline.name.clone());
     let column = Column::right(metric_label(metric), 0);
     table.add(column, |baseline| format_metric(metric, baseline.metric_value));
@@ -227,10 +201,7 @@ fn baselines_table(comparison: &Comparison) -> Option<Table> {
 }
 
 fn lost_updates_table(comparison: &Comparison, all: &[Series]) -> Option<Table> {
-    let has_lost_updates = |row: &&Series| {
-        row.is_federated() || row.runs().iter().any(|run| run.pushes_late > 0 || run.examples_late > 0)
-    };
-    let rows = all.iter().filter(has_lost_updates);
+    let rows = all.iter().filter(|row| row.has_lost_updates());
     let mut table = series_table("Late and dropped updates", comparison, rows, |row| row);
     table.add(Column::right("late pushes", 3), |row| with_commas(row.total(|run| run.pushes_late)));
     table.add(Column::right("wasted examples", 3), |row| with_commas(row.wasted_examples().0));

@@ -1,31 +1,50 @@
 //! Chooses a target from the results, so that a comparison without one still has an answer.
 
+use std::cmp::Reverse;
+
 use windlass_common::metric::Metric;
 
-use crate::data::{Comparison, Outcome, RunResult};
+use crate::data::{Comparison, ModeResult, Outcome, RunResult};
 use crate::ranking::metric_margin;
 use crate::statistics::find_crossing;
 
+/// A target that a run reaches within this fraction of its examples says little about that run.
+const EARLY_FRACTION: f64 = 0.05;
+
 impl Comparison {
-    /// Sets the target to the best value that all converging runs have reached, unless there is nothing to compare.
+    /// Sets the target to the best value that all converging runs have reached, unless there is nothing to compare. In a
+    /// sweep, the poorest rows may miss it, if more of the others get a meaningful time in return.
     pub fn choose_target(&mut self) {
         let metric = &self.metric;
-        let runs = self.modes.iter().flat_map(|mode| &mode.runs);
-        let runs =
-            Vec::from_iter(runs.filter(|run| run.outcome == Outcome::Completed && !run.learned_nothing));
-        let any_improves = runs.iter().any(|run| improves(run, metric));
-        let converging = runs.iter().filter(|run| !any_improves || improves(run, metric));
-        let worst = converging.map(|run| metric.oriented(run.best(metric))).fold(f64::NAN, f64::min);
-        if !worst.is_finite() || self.modes.len() < 2 {
-            return;
-        }
-        let target = metric.oriented(rounded_down(worst));
+        let is_valid = |run: &&RunResult| run.outcome == Outcome::Completed && !run.learned_nothing;
+        let mut runs = self.modes.iter().flat_map(|mode| &mode.runs).filter(is_valid);
+        let any_improves = runs.any(|run| improves(run, metric));
+        let worst = |mode: &ModeResult| {
+            let converging =
+                mode.runs.iter().filter(is_valid).filter(|run| !any_improves || improves(run, metric));
+            converging.map(|run| metric.oriented(run.best(metric))).fold(f64::NAN, f64::min)
+        };
+        let mut levels = Vec::from_iter(self.modes.iter().map(worst).filter(|level| level.is_finite()));
+        levels.sort_by(f64::total_cmp);
+        levels.truncate(if self.sweep.is_some() { levels.len().div_ceil(2) } else { 1 });
+        let targets = levels.into_iter().map(|level| metric.oriented(rounded_down(level)));
+        let target = targets.min_by_key(|&target| Reverse(self.rows_with_meaningful_time(target)));
+        let Some(target) = target.filter(|_| self.modes.len() > 1) else { return };
         for run in self.modes.iter_mut().flat_map(|mode| &mut mode.runs) {
             let crossing = find_crossing(&run.curve, metric, target);
             run.target_is_upper_bound = crossing.as_ref().is_some_and(|crossing| crossing.is_upper_bound);
             run.at_target = crossing.map(|crossing| crossing.cost);
         }
         (self.target, self.target_is_default) = (Some(target), true);
+    }
+
+    fn rows_with_meaningful_time(&self, target: f64) -> usize {
+        let is_meaningful = |run: &RunResult| {
+            let early = run.curve.last().map_or(0.0, |end| EARLY_FRACTION * end.gradient_evaluations as f64);
+            let crossing = find_crossing(&run.curve, &self.metric, target);
+            crossing.is_some_and(|it| !it.is_upper_bound && it.cost.gradient_evaluations > early)
+        };
+        self.modes.iter().filter(|mode| !mode.is_baseline && mode.runs.iter().all(is_meaningful)).count()
     }
 }
 
@@ -57,5 +76,20 @@ mod tests {
         let reached = Vec::from_iter(comparison.modes.iter().map(|mode| mode.runs[0].at_target.is_some()));
         assert_eq!((comparison.target, reached), (Some(0.9123), vec![true, false, true]));
         assert_eq!([0.0, 1.0, 0.99999, -2.00001].map(rounded_down), [0.0, 1.0, 0.9999, -2.001]);
+    }
+
+    #[test]
+    fn one_poor_row_does_not_lower_the_target_of_a_sweep() {
+        for (most, is_reached) in [(0.3, false), (0.95, true)] {
+            let mut comparison = Comparison { target: None, ..sample::sweep(&[2, 4, 8], 1) };
+            comparison.modes[4].runs[0].curve.iter_mut().for_each(|it| it.accuracy = it.accuracy.min(most));
+            comparison.choose_target();
+            let runs = Vec::from_iter(comparison.modes.iter().map(|mode| &mode.runs[0]));
+            assert_eq!(
+                runs.iter().filter(|run| run.at_target.is_some()).count(),
+                5 + usize::from(is_reached)
+            );
+            assert!(runs.iter().all(|run| !run.target_is_upper_bound));
+        }
     }
 }

@@ -55,7 +55,7 @@ pub(crate) struct CompareFlags {
     /// Sweep one training flag, such as workers=1,2,4,8
     ///
     /// Every mode runs at each value, and the report plots the results over them. The value `default` omits the
-    /// flag, as in link-rate=10mbit,100mbit,default. A sweep has no baselines.
+    /// flag, as in link-rate=10mbit,100mbit,default. In a sweep over workers, the single worker is the only row at 1.
     #[arg(long, value_name = "FLAG=A,B,...", value_parser = vary)]
     pub(crate) vary: Option<Vary>,
     /// Set a flag for one mode or named row, such as fedavg:batch-size=10; can be repeated
@@ -90,8 +90,8 @@ pub(crate) struct CompareFlags {
     pub(crate) time_limit: Option<Duration>,
     /// Skip the baselines
     ///
-    /// The baselines are one worker that trains on the pooled data, and clients that each train alone. For a script, the baseline is a
-    /// single worker with all the data.
+    /// The baselines are a single worker with all the data, and for a built-in model in a federated mode, clients that each
+    /// train alone.
     #[arg(long)]
     pub(crate) no_baselines: bool,
     /// Output directory [default: runs/compare-...]

@@ -58,7 +58,9 @@ pub(crate) struct FederatedFlags {
     /// By default, a script decides its rounds itself.
     #[arg(long, value_name = "N")]
     pub(crate) rounds: Option<u64>,
-    /// Fraction of the clients in each fedavg round; 0 means one client [default: 1; with --clients: 0.1]
+    /// Fraction of the clients in each fedavg round; 0 means one client [default: 1; with --clients: see below]
+    ///
+    /// With --clients, a round has a tenth of the clients, but at least ten, and at least one for each worker.
     #[arg(long, value_name = "FRACTION", conflicts_with = "cohort")]
     pub(crate) fraction: Option<f64>,
     /// Number of clients in each fedavg round, instead of --fraction

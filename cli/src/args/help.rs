@@ -272,7 +272,7 @@ fn adapt(command: &str, flag: Arg) -> Arg {
         ("compare", "evaluate_every") => described(
             flag,
             "Examples between evaluations, or rounds if fedavg is the only mode [default: a tenth of an epoch, but \
-             20 to 200 evaluations]. Among other modes, a script's fedavg is evaluated after each round",
+             20 to 200 evaluations, and more often early on]. Among other modes, a script's fedavg is evaluated after each round",
         ),
         ("compare", "schedule") => described(
             flag,

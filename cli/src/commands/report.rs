@@ -42,6 +42,9 @@ pub(super) fn run(flags: ReportFlags) -> Outcome<()> {
         let message = format!("`--data` cannot be used with runs of `--model {}`", record.plan.model.name);
         return Err(Failure::usage(message).with_hint("remove it; the report compares the recorded metrics"));
     }
+    if let Some(sweep) = &sweep {
+        repeat_single_worker(&mut records, sweep)?;
+    }
     let requires_metric = flags.metric.is_some();
     let metric = flags.metric.or_else(|| shared_metric(&records));
     let mut warnings = Vec::from_iter(metric.is_none().then(|| MIXED_METRICS.to_owned()));
@@ -116,7 +119,8 @@ fn value<'a>(settings: &'a [Setting], name: &str) -> &'a str {
 fn sweep(flag: &str, records: &[(Vec<Setting>, RunRecord)]) -> Outcome<Sweep> {
     let values_of = |name: &str| {
         let mut values: Vec<String> = Vec::new();
-        for value in records.iter().map(|(settings, _)| value(settings, name)) {
+        let swept = records.iter().filter(|(_, record)| name == "workers" || !is_single_worker(record));
+        for value in swept.map(|(settings, _)| value(settings, name)) {
             if !values.iter().any(|known| known == value) {
                 values.push(value.to_owned());
             }
@@ -144,14 +148,37 @@ fn sweep(flag: &str, records: &[(Vec<Setting>, RunRecord)]) -> Outcome<Sweep> {
     Ok(Sweep { flag: flag.to_owned(), values })
 }
 
+fn is_single_worker(record: &RunRecord) -> bool {
+    record.row_name().as_deref() == Some(SINGLE_WORKER)
+}
+
+/// Lists the runs of the single worker at every value of a setting that does not apply to it, such as the link rate.
+fn repeat_single_worker(records: &mut Vec<(Vec<Setting>, RunRecord)>, sweep: &Sweep) -> Outcome<()> {
+    let alone = records.iter().filter(|(_, record)| is_single_worker(record));
+    let values =
+        std::collections::BTreeSet::from_iter(alone.map(|(settings, _)| value(settings, &sweep.flag)));
+    if sweep.flag == "workers" || values.len() > 1 {
+        return Ok(());
+    }
+    for (mut settings, record) in
+        Vec::from_iter(records.extract_if(.., |(_, record)| is_single_worker(record)))
+    {
+        settings.retain(|setting| setting.name != sweep.flag);
+        for value in &sweep.values {
+            let swept =
+                Setting { name: sweep.flag.clone(), value: value.clone(), kind: SettingKind::Derived };
+            records.push(([settings.clone(), vec![swept]].concat(), RunRecord::read(&record.directory)?));
+        }
+    }
+    Ok(())
+}
+
 /// Runs with the same name, mode and settings share a row, unless they have the same seed too: then they differ
 /// in something that was not recorded, such as their cluster.
 fn rows(records: Vec<(Vec<Setting>, RunRecord)>, sweep: Option<&Sweep>) -> Vec<Row> {
     let mut rows: Vec<(Vec<Setting>, Row)> = Vec::new();
     for (settings, record) in records {
-        // In a sweep, the baseline is an ordinary run of its mode.
-        let row_name = record.row_name().filter(|name| name != SINGLE_WORKER || sweep.is_none());
-        let (mode, is_baseline) = (record.mode(), row_name.as_deref() == Some(SINGLE_WORKER));
+        let (row_name, mode, is_baseline) = (record.row_name(), record.mode(), is_single_worker(&record));
         let (is_named, name) =
             (row_name.is_some() && !is_baseline, row_name.unwrap_or_else(|| mode.to_string()));
         let sweep_value = sweep.map(|sweep| value(&settings, &sweep.flag).to_owned());
@@ -180,8 +207,8 @@ fn rows(records: Vec<(Vec<Setting>, RunRecord)>, sweep: Option<&Sweep>) -> Vec<R
     let mut rows = Vec::from_iter(rows.into_iter().map(|(_, row)| row));
     if sweep.is_none() {
         Row::name_after_study_runs(&mut rows);
-        rows.sort_by_key(|row| row.is_baseline);
     }
+    rows.sort_by_key(|row| row.is_baseline);
     rows.sort_by_key(|row| sweep?.values.iter().position(|value| Some(value) == row.sweep_value.as_ref()));
     rows
 }

@@ -19,6 +19,7 @@ pub(crate) struct Budget {
     rounds: Option<u64>,
     /// Examples between evaluations.
     evaluate_every: u64,
+    evaluate_early: bool,
 }
 
 /// The flag that sets the evaluation interval.
@@ -57,15 +58,17 @@ impl Budget {
                 every as f64 * per_round
             }
         };
+        let evaluate_early = matches!(interval, EvaluateEvery::Default);
         // FedAvg has no models between two rounds, so the other modes may be evaluated more often.
         let interval = if wanted > per_round { (wanted / per_round).round() * per_round } else { wanted };
-        Self { examples, rounds, evaluate_every: (interval as u64).clamp(1, i64::MAX as u64) }
+        Self { examples, rounds, evaluate_every: (interval as u64).clamp(1, i64::MAX as u64), evaluate_early }
     }
 
     /// Sets the length and the evaluation interval of a plan whose data is known.
     pub(super) fn apply(self, plan: &mut Plan) {
         plan.training.passes = self.examples as f64 / plan.data.train_examples as f64;
-        plan.training.evaluate_every = self.evaluate_every;
+        (plan.training.evaluate_every, plan.training.evaluate_early) =
+            (self.evaluate_every, self.evaluate_early);
         if let Mode::Fedavg(fedavg) = &plan.mode {
             // With clients of unequal size, or dropouts, this depends on the seed.
             let rounds = self.rounds.unwrap_or_else(|| rounds_for(plan, fedavg, self.examples));

@@ -102,7 +102,6 @@ impl RunConfig {
                 remark_once(&format!("warning: {}", with_name(&warning, "[feature-scale]")));
             }
         }
-        self.warn_if_one_client_per_round(&plan);
         self.note_unused_links(&plan);
         // A comparison checks its budget instead.
         if !plan.is_open() && !self.is_compared {

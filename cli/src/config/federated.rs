@@ -14,8 +14,8 @@ use crate::args::{OrInf, TrainingFlags};
 const FRACTION: f64 = 0.1;
 /// The default batch size of a client.
 const LOCAL_BATCH_SIZE: u32 = 10;
-/// If a column defines the clients, a round has at least this many of them by default.
-const COUNTED_COHORT_MIN: u32 = 10;
+/// By default, a round has at least this many clients, because it should have updates to average.
+const COHORT_MIN: u32 = 10;
 
 impl RunConfig {
     /// Whether a column of the data decides the number of clients.
@@ -31,13 +31,6 @@ impl RunConfig {
         flags.clients = Some(count);
         if self.specified_workers().is_none() && self.ranks.is_none() && self.nodes.is_empty() {
             cluster.workers = cluster.workers.min(count);
-        }
-        if flags.cohort.is_none() && flags.fraction.is_none() {
-            let cohort = cohort_of(FRACTION, count)
-                .max(COUNTED_COHORT_MIN)
-                .max(cluster.workers)
-                .max(flags.quorum.unwrap_or(0));
-            flags.cohort = Some(cohort.min(count).min(flags.ask.unwrap_or(COHORT_MAX)));
         }
         config
     }
@@ -142,7 +135,10 @@ fn cohort(config: &RunConfig, script: Option<&ModelSpec>) -> u32 {
     let initial_clients = script.map_or(flags.clients, |script| script.clients).unwrap_or(workers);
     let of_fraction = |fraction| cohort_of(fraction, initial_clients);
     flags.cohort.or(flags.fraction.map(of_fraction)).unwrap_or_else(|| match script {
-        None if flags.clients.is_some() => of_fraction(FRACTION),
+        None if flags.clients.is_some() => {
+            let wanted = of_fraction(FRACTION).max(COHORT_MIN).max(workers).max(flags.quorum.unwrap_or(0));
+            wanted.min(initial_clients).min(flags.ask.unwrap_or(COHORT_MAX))
+        }
         None => flags.ask.map_or(workers, |asked| asked.min(workers)),
         Some(spec) => spec.cohort.or(spec.fraction.map(of_fraction)).unwrap_or(clients(config, script).count),
     })

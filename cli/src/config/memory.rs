@@ -132,7 +132,7 @@ fn on_server(plan: &Plan, model: u64) -> u64 {
 /// How many evaluation points a server may hold.
 fn snapshots(plan: &Plan, model: u64) -> u64 {
     let room = (SNAPSHOT_BUDGET_BYTES / model.max(1)).clamp(SNAPSHOTS_MIN, SNAPSHOTS_MAX);
-    let points = (plan.goal().total() / plan.training.evaluate_every.max(1)).saturating_add(1);
+    let points = plan.training.evaluation_point(plan.goal().total()).saturating_add(1);
     if plan.has_snapshots() { points.min(room) } else { 0 }
 }
 

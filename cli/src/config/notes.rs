@@ -1,6 +1,6 @@
 //! Adjusts or points out settings that may not suit a run.
 
-use windlass_common::plan::{FeatureScale, Mode, Partition, Plan};
+use windlass_common::plan::{FeatureScale, Partition, Plan};
 use windlass_process::remark_once;
 
 use super::run_config::{DEFAULT_MODEL, RunConfig};
@@ -36,19 +36,6 @@ impl RunConfig {
         } else {
             remark_once(&format!(
                 "note: this small table gives each worker only about {steps} steps; if accuracy is low, try `--epochs {epochs}`"
-            ));
-        }
-    }
-
-    /// Warns if the default fraction leaves FedAvg nothing to average.
-    pub(super) fn warn_if_one_client_per_round(&self, plan: &Plan) {
-        let (flags, clients) = (&self.settings.federated, plan.clients.count);
-        let is_default = flags.clients.is_some() && flags.fraction.is_none() && flags.cohort.is_none();
-        if is_default && clients > 1 && matches!(&plan.mode, Mode::Fedavg(fedavg) if fedavg.cohort == 1) {
-            remark_once(&format!(
-                "warning: the default `--fraction 0.1` selects one of the {clients} clients per round, so \
-                 nothing is averaged [one-client-per-round]\n\
-                 hint: pass `--fraction 1` to train all clients in every round"
             ));
         }
     }

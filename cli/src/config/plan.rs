@@ -159,6 +159,7 @@ impl RunConfig {
             passes: if is_open_ended { f64::INFINITY } else { flags.epochs.unwrap_or(EPOCHS) },
             compute_threads: settings.cluster.compute_threads,
             evaluate_every: flags.evaluate_every.unwrap_or(1),
+            evaluate_early: false,
             overlap: !settings.compression.no_overlap,
             balance: settings.mode.balance,
             interval: settings.mode.sync_every.map(|every| SyncInterval { every, in_flight }),

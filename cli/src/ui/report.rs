@@ -24,6 +24,7 @@ pub(crate) fn write(comparison: &Comparison, out: &Path) -> Outcome<()> {
         ("clients.csv", windlass_report::clients_csv(comparison)),
     ];
     let optional = [
+        ("table.tex", windlass_report::latex(comparison)),
         ("sweep.csv", windlass_report::sweep_csv(comparison)),
         ("sites.csv", windlass_report::sites_csv(comparison)),
     ];
@@ -45,7 +46,7 @@ pub(crate) fn write(comparison: &Comparison, out: &Path) -> Outcome<()> {
     shown.warnings.retain(|warning| !is_ignored(warning));
     print(&windlass_process::sanitize_for_terminal(&windlass_report::terminal(&shown, width)))?;
     print(&format!(
-        "\nReport: {} (the same directory has CSV, JSON and SVG files)\n",
+        "\nReport: {} (the same directory has CSV, JSON, LaTeX and SVG files)\n",
         shell::path(&out.join(files[0].0))
     ))
 }

@@ -10,6 +10,7 @@ mod aggregator;
 mod check;
 mod checkpoints;
 mod cluster;
+mod evaluation;
 mod federated;
 mod folding;
 mod hashed;
@@ -75,7 +76,7 @@ use crate::schedule::Schedule;
 use crate::text::is_default;
 
 /// The current version of the plan's file format.
-pub const FORMAT: u32 = 16;
+pub const FORMAT: u32 = 17;
 /// The oldest plan format that can be read.
 ///
 /// A plan is never upgraded. A plan without a schema does not gain one, and its data is read in the same way
@@ -242,6 +243,9 @@ pub struct Training {
     pub compute_threads: u32,
     /// The interval between evaluations, in applied examples, or in rounds for fedavg.
     pub evaluate_every: u64,
+    /// Whether evaluations are closer together during the first four intervals, where a metric changes most.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub evaluate_early: bool,
     /// Whether communication overlaps with computation, in modes whose workers push gradients. If so,
     /// gradients are sent layer by layer as they are computed, and parameters are used as they arrive. This
     /// does not change any numerical result.

@@ -12,7 +12,12 @@ use xxhash_rust::xxh3::xxh3_64;
 #[serde(tag = "reached", rename_all = "lowercase")]
 pub enum Milestone {
     /// The worker is about to take its first step. Rank 0 describes its model, unless that is sharded.
-    Ready { model: Option<InitialModel> },
+    /// `software` has the versions of Python and of the frameworks that the script has imported.
+    Ready {
+        model: Option<InitialModel>,
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        software: Vec<String>,
+    },
     /// Rank 0 has the final parameters. In `coupled_steps` of its `steps`, it has waited for the other workers in the
     /// script's own collectives, which its mode did not require. `overlaps` is whether it has computed while its
     /// gradients or updates were sent, which earlier versions did not record.

@@ -26,5 +26,5 @@ pub use milestone::{InitialModel, Milestone};
 pub use overruns::StepTimeOverruns;
 pub use summary::{
     AccuracySpread, COMPLETED, ClientTally, LauncherSummary, Machine, PrivacySpent, PushCpuCosts, Simulated,
-    Summary, ThroughputLimit, TimeFractions, UpdateNorms,
+    Summary, ThroughputLimit, TimeFractions, TimeSplit, UpdateNorms,
 };

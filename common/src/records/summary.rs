@@ -117,6 +117,9 @@ pub struct Summary {
     pub idle_share: Vec<Option<f64>>,
     /// How workers and shards spent their time.
     pub time_shares: Option<TimeFractions>,
+    /// What the time of the run was spent on.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub time_split: Option<TimeSplit>,
     /// How closely workers matched `--step-time`, summed over all workers.
     #[serde(skip_serializing_if = "StepTimeOverruns::is_empty")]
     pub step_time: StepTimeOverruns,
@@ -313,6 +316,24 @@ pub struct TimeFractions {
     pub wait: f64,
     /// The fraction of the shards' time in which they were busy.
     pub shards: f64,
+}
+
+/// The seconds that the average worker has spent on each activity, by its own clock.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct TimeSplit {
+    /// Computing, which includes everything that a script does between two exchanges.
+    pub compute_s: f64,
+    /// Encoding and transferring data, or waiting for the transfers of another worker.
+    pub network_s: f64,
+    /// Waiting for other workers.
+    pub wait_s: f64,
+}
+
+impl TimeSplit {
+    /// The sum of the parts.
+    pub fn total_s(&self) -> f64 {
+        self.compute_s + self.network_s + self.wait_s
+    }
 }
 
 /// The spread of the clients' accuracies.

@@ -737,6 +737,9 @@ pub struct WorkerReport {
     /// The part of `exchange_us` during which the last shard to reply held the request, to update parameters
     /// or to wait for other workers, in microseconds.
     pub held_us: u64,
+    /// The part of `active_us` spent waiting for other workers in a script's process groups or at the ends of its
+    /// epochs, in microseconds. It is not a part of `exchange_us`.
+    pub peers_us: u64,
     /// Microseconds from receiving the first parameters to receiving the last acknowledgment.
     pub active_us: u64,
 }

@@ -59,7 +59,7 @@ pub use study::{
 };
 
 /// The version of the wire protocol. Peers with a different version are rejected.
-pub const PROTOCOL: u16 = 48;
+pub const PROTOCOL: u16 = 49;
 /// The maximum size of a header in bytes, excluding [its rows](Body::row_bytes). This is enough for a plan
 /// with the maximum number of variables.
 pub const HEADER_BYTES_MAX: usize = 32 << 20;

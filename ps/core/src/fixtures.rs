@@ -39,6 +39,7 @@ pub(crate) fn plan(mode: Mode, servers: u32, workers: u32) -> Plan {
             process_group: None,
             evaluate_every: 1 << 40,
             overlap: true,
+            evaluate_early: false,
             balance: false,
         },
         codecs: Default::default(),

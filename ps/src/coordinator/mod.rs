@@ -22,6 +22,7 @@ pub(crate) mod start;
 pub(crate) mod study_link;
 mod summary;
 pub(crate) mod thread;
+mod time_split;
 mod traffic_readings;
 
 pub use decisions::{DECISIONS_FILE, has_run_started};

@@ -7,11 +7,12 @@ use windlass_common::ids::{ClientId, RunId, ShardId, WorkerId};
 use windlass_common::plan::{Mode, Plan};
 use windlass_common::records::{
     COMPLETED, ClientTally, Event, EventLine, LauncherSummary, RoundRecord, StepTimeOverruns, Summary,
-    TimeFractions,
 };
 use windlass_common::wire::{Status, StopReason, WorkerReport};
 
 use super::measurements::Measurements;
+
+use super::time_split::{holds_for_workers, time_fractions, time_split};
 
 /// The cumulative statistics of a run. Pushes, steps and examples are counted on shard 0, and staleness over
 /// all shards.
@@ -79,25 +80,6 @@ impl OpenRoundClients {
     fn is_none(&self) -> bool {
         self.asked.is_empty()
     }
-}
-
-/// How workers and shards spent their time; `None` if no worker has measured its time.
-fn time_fractions(
-    workers: &[(WorkerId, WorkerReport)],
-    shards: u32,
-    shards_us: u64,
-) -> Option<TimeFractions> {
-    let measured = || workers.iter().map(|(_, r)| r).filter(|r| r.active_us > 0);
-    let sum = |part: fn(&WorkerReport) -> u64| measured().map(|r| part(r) as f64).sum::<f64>();
-    let all = sum(|r| r.active_us);
-    let longest = workers.iter().map(|(_, r)| r.active_us).max().unwrap_or(0);
-    (all > 0.0).then(|| TimeFractions {
-        compute: sum(|r| r.compute_us) / all,
-        encode: sum(|r| r.encode_us) / all,
-        wire: sum(|r| r.exchange_us.saturating_sub(r.held_us)) / all,
-        wait: sum(|r| r.held_us.min(r.exchange_us)) / all,
-        shards: shards_us as f64 / (longest as f64 * f64::from(shards)),
-    })
 }
 
 impl RunTally {
@@ -247,6 +229,7 @@ impl RunTally {
             plan.aggregator.privacy.map_or(self.steps, |_| status.rounds.saturating_sub(self.abandoned));
         let first_examples = self.examples.checked_div(steps).unwrap_or(0);
         let first_pushes = self.pushes.checked_div(steps).unwrap_or(0);
+        let timed = Vec::from_iter(workers.iter().map(|(_, r)| *r).filter(|r| r.active_us > 0));
         let idle =
             |r: &WorkerReport| (r.active_us > 0).then(|| 1.0 - r.compute_us as f64 / r.active_us as f64);
         // Without rounds, the workers select the clients, and each selection has one of these outcomes.
@@ -309,7 +292,8 @@ impl RunTally {
             staleness_mean: self.staleness_mean(),
             staleness_p95: self.staleness_p95(),
             idle_share: workers.iter().map(|(_, r)| idle(r)).collect(),
-            time_shares: time_fractions(workers, plan.cluster.shards(), status.meter.shards_us),
+            time_shares: time_fractions(&timed, plan.cluster.shards(), status.meter.shards_us),
+            time_split: time_split(&timed, holds_for_workers(plan)),
             step_time: self.step_time,
             simulated: None,
             privacy: None,

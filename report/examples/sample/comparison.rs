@@ -1,6 +1,7 @@
 //! Generates a realistic synthetic comparison, for the example and for tests.
 
 use windlass_common::metric::Metric;
+use windlass_common::records::TimeSplit;
 
 use super::{
     Baseline, ClientContribution, Comparison, Cost, LearningCurvePoint, LearningRateChoice, ModeResult,
@@ -59,6 +60,7 @@ pub(crate) fn comparison(modes: usize, seeds: u64) -> Comparison {
         name: profile.name.to_owned(),
         rate: profile.learning_rate,
         rate_was_chosen: profile.has_own_learning_rate,
+        is_skewed: true,
         batch_size: Some(64),
         workers: 4,
         servers: 2,
@@ -168,6 +170,11 @@ fn run(profile: &ModeProfile, seed: u64) -> RunResult {
         best_accuracy: curve.iter().map(|point| point.accuracy).fold(0.0, f64::max),
         staleness_mean: profile.staleness * (1.0 + 0.1 * noise.sample()),
         staleness_p95: (profile.staleness * 2.0).round(),
+        time_split: Some(TimeSplit {
+            compute_s: budget / speed * (1.0 - profile.idle_fraction),
+            network_s: budget / speed * 0.05,
+            wait_s: budget / speed * (profile.idle_fraction - 0.05),
+        }),
         idle_share: (0..4)
             .map(|w| profile.idle_fraction * (if w == 3 { 0.3 } else { 1.2 + 0.1 * noise.sample() }))
             .collect(),
@@ -201,26 +208,15 @@ fn contribution(profile: &ModeProfile, client: u64, noise: &mut Noise) -> Client
 }
 
 fn baselines() -> Vec<Baseline> {
-    let curve = |pace: f64, ceiling: f64| {
-        (0..=24).map(|i| (i * 20_000, ceiling - 0.85 * (-(i as f64) * 20e3 / pace).exp())).collect()
-    };
-    let baseline = |name: &str, accuracy, curve: Vec<(u64, f64)>, note: &str| Baseline {
+    let baseline = |name: &str, accuracy, note: &str| Baseline {
         name: name.to_owned(),
         accuracy,
         metric_value: accuracy,
-        metric_curve: curve.clone(),
-        curve,
         note: note.to_owned(),
     };
     vec![
-        baseline(
-            "pooled sequential SGD",
-            0.9813,
-            curve(28e3, 0.9813),
-            "one process, all data, lr 0.1, 8 epochs",
-        ),
-        baseline("best client alone", 0.861, Vec::new(), "client 14, 600 examples, 800 epochs"),
-        baseline("mean of clients alone", 0.612, Vec::new(), "over 100 clients, each on its own examples"),
+        baseline("one client alone", 0.861, "client 0, 600 examples, 8 epochs"),
+        baseline("mean of clients alone", 0.612, "over 100 clients, each on its own examples"),
     ]
 }
 

@@ -2,7 +2,7 @@
 
 use super::axis::{Axis, extent};
 use super::canvas::{Canvas, Drawing, Figure, TextAnchor, axis_below, line, rectangle, text};
-use super::legend::series_color;
+use super::legend::{LegendEntry, SQUARE, WHISKER, path_entry, series_color};
 use crate::format::{Unit, compact_number, ellipsize, format_value};
 use crate::series::{Series, missing_rows_note};
 use crate::statistics::mean;
@@ -51,14 +51,29 @@ fn bar_groups<'a>(
     (!groups.is_empty()).then_some((groups, note))
 }
 
-/// Draws each worker's idle fraction, if any run measured it.
+/// Draws each worker's idle fraction, if the workers of any row differ in it.
 pub(crate) fn idle_figure(all: &[Series]) -> Option<Figure> {
-    let (groups, note) = bar_groups(all, idle_bars)?;
+    const DIFFERENCE_MIN_PERCENT: f64 = 10.0;
+    let (mut groups, note) = bar_groups(all, idle_bars)?;
+    groups.retain(|group| group.bars.len() > 1);
+    let mut extents = groups.iter().map(|group| extent(group.bars.iter().map(|bar| bar.value)));
+    extents.find(|(low, high)| high - low >= DIFFERENCE_MIN_PERCENT)?;
     let caption = "Each bar is one worker, with worker 0 at the top. It shows the fraction of time spent waiting for \
-                   servers or other workers, averaged over seeds; the whisker spans the minimum and maximum. Shorter \
-                   is better. A short bar among long ones is a straggler that the other workers wait for.";
+                   servers or other workers, averaged over seeds. A short bar among long ones is a straggler that the other workers wait for.";
     let draw = |canvas: &Canvas| draw_groups(canvas, &groups, "idle time (%)", 100.0);
-    Some(Figure::new("Idle time per worker", Vec::new(), format!("{caption}{note}"), draw))
+    Some(Figure::new(
+        "Idle time per worker",
+        legend(&groups, &[("fill", "one worker")]),
+        format!("{caption}{note}"),
+        draw,
+    ))
+}
+
+/// Names the classes of the bars, and the whiskers if there are any.
+fn legend(groups: &[BarGroup], classes: &[(&str, &str)]) -> Vec<LegendEntry> {
+    let has_whiskers = groups.iter().flat_map(|group| &group.bars).any(|bar| bar.min_max.is_some());
+    let whisker = has_whiskers.then(|| path_entry("whisker", WHISKER, "range of the seeds"));
+    classes.iter().map(|(class, label)| path_entry(class, SQUARE, label)).chain(whisker).collect()
 }
 
 fn idle_bars(row: &Series) -> Vec<Bar> {
@@ -77,10 +92,15 @@ pub(crate) fn staleness_figure(all: &[Series]) -> Option<Figure> {
     let (groups, note) = bar_groups(all, |row| Vec::from_iter(staleness_bar(row)))?;
     let high = groups.iter().flat_map(|group| &group.bars).map(Bar::end).fold(1.0, f64::max);
     let caption = "Staleness is the number of model updates between the parameters that a gradient was computed on and \
-                   the parameters that it was applied to. The dark bar and the first number are the mean; the light \
-                   bar and the second number are the 95th percentile. Both are averaged over seeds.";
+                   the parameters that it was applied to. The first number is the mean, and the second is the 95th \
+                   percentile. Both are averaged over seeds.";
     let draw = |canvas: &Canvas| draw_groups(canvas, &groups, "staleness (versions)", high);
-    Some(Figure::new("Staleness of applied pushes", Vec::new(), format!("{caption}{note}"), draw))
+    Some(Figure::new(
+        "Staleness of applied pushes",
+        legend(&groups, &[("fill", "mean"), ("faint", "95th percentile")]),
+        format!("{caption}{note}"),
+        draw,
+    ))
 }
 
 fn staleness_bar(row: &Series) -> Option<Bar> {

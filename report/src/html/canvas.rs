@@ -1,8 +1,13 @@
 //! SVG primitives, and figures that combine a wide drawing, a narrow drawing, a legend and a caption.
 
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+
 use super::axis::Axis;
 use super::escape::{escape, px};
 use super::legend::LegendEntry;
+
+/// The characters that a `data:` link encodes.
+const NOT_IN_LINKS: &AsciiSet = &NON_ALPHANUMERIC.remove(b'.').remove(b'-').remove(b'=').remove(b'/');
 
 /// The target size of a drawing. Units are CSS pixels at that size.
 #[derive(Clone, Copy, Debug)]
@@ -66,8 +71,13 @@ impl Figure {
         Self { title: title.to_owned(), legend, caption, wide: draw(&WIDE), narrow: draw(&NARROW) }
     }
 
-    /// Renders the figure as HTML. Pass a `number` if the text refers to the figure.
-    pub(crate) fn html(&self, number: Option<usize>) -> String {
+    /// Renders the figure as HTML. Pass a `number` if the text refers to the figure, and the name and contents of
+    /// its SVG `file` for a link that saves it.
+    pub(crate) fn html(&self, number: Option<usize>, file: Option<&(String, String)>) -> String {
+        let link = file.map_or_else(String::new, |(name, contents)| {
+            let (name, data) = (escape(name), utf8_percent_encode(contents, NOT_IN_LINKS));
+            format!(" <a class=\"screen-only\" download=\"{name}\" href=\"data:image/svg+xml,{data}\">Save as SVG</a>")
+        });
         let number = number.map_or_else(String::new, |number| format!("Figure {number}. "));
         let title = escape(&self.title);
         let svg = |canvas: &Canvas, drawing: &Drawing| {
@@ -87,7 +97,7 @@ impl Figure {
             ),
         };
         format!(
-            "<figure>\n<h3>{number}{title}</h3>\n{legend}{}{}<figcaption>{}</figcaption>\n</figure>\n",
+            "<figure>\n<h3>{number}{title}</h3>\n{legend}{}{}<figcaption>{}{link}</figcaption>\n</figure>\n",
             svg(&WIDE, &self.wide),
             svg(&NARROW, &self.narrow),
             escape(&self.caption)

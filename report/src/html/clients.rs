@@ -11,10 +11,13 @@ use crate::series::Series;
 /// A function that reads an update count from a client's totals.
 type CountGetter = fn(&ClientContribution) -> u64;
 
-/// Draws the outcomes of each client's updates, if any mode is federated.
+/// Draws the outcomes of each client's updates, in the federated rows that have lost any.
 pub(crate) fn contributions_figure(all: &[Series]) -> Option<Figure> {
-    let strips: Vec<(&Series, Vec<ClientContribution>)> =
-        all.iter().filter(|row| row.is_federated()).map(|row| (row, row.client_totals())).collect();
+    let strips: Vec<(&Series, Vec<ClientContribution>)> = all
+        .iter()
+        .filter(|row| row.is_federated() && row.has_lost_updates())
+        .map(|row| (row, row.client_totals()))
+        .collect();
     let first = series_color(strips.first()?.0);
     let swatch =
         |class: &str| format!("<g class=\"{first}\"><path class=\"{class}\" d=\"M1 1h12v12h-12z\"/></g>");

@@ -2,14 +2,15 @@
 
 use windlass_common::metric::{ACCURACY, Direction, LOG_LOSS, LOSS, Metric};
 
-use super::axis::{Axis, Scale, extent};
-use super::canvas::{Canvas, Drawing, Figure, TextAnchor, line, text};
+use super::axis::{Scale, extent};
+use super::canvas::{Canvas, Drawing, Figure};
 use super::escape::px;
-use super::legend::{LegendEntry, dash, line_entry, marker, series_color, swatch_entry};
+use super::legend::{
+    CROSS, LINE, LegendEntry, dash, line_entry, marker, path_entry, series_color, swatch_entry,
+};
 use super::plot::{Plot, YAxis};
 use crate::data::{Comparison, Cost, LearningCurvePoint, Outcome};
 use crate::format::{byte_tick, compact_number, count_tick};
-use crate::layout::wrap;
 use crate::metric::{axis_name, describe_target, format_metric, metric_label, plotted};
 use crate::series::{Series, missing_rows_note};
 use crate::statistics::mean_curve;
@@ -31,14 +32,10 @@ impl CostAxis {
                 "rounds",
                 "Curves further left need fewer rounds. In fedbuff, a round is a server step.",
             ),
-            Self::Time => {
-                ("time", "time since all workers were ready (s)", "Curves further left train faster.")
+            Self::Time => ("time", "seconds of training", "Curves further left train faster."),
+            Self::WireBytes => {
+                ("network traffic", "upload and download", "Curves further left use less network traffic.")
             }
-            Self::WireBytes => (
-                "network traffic",
-                "upload and download (log scale)",
-                "Curves further left use less network traffic. The horizontal axis is logarithmic.",
-            ),
             Self::GradientEvaluations => (
                 "examples processed",
                 "examples",
@@ -88,7 +85,8 @@ pub(crate) fn learning_curve_figure(
     cost_axis: CostAxis,
 ) -> Option<Figure> {
     let metric = &comparison.shown_metric();
-    let lines: Vec<SeriesCurves> = all.iter().map(|one| series_curves(one, cost_axis, metric)).collect();
+    let rows = all.iter().filter(|row| cost_axis != CostAxis::WireBytes || !row.mode.is_baseline);
+    let lines: Vec<SeriesCurves> = rows.map(|one| series_curves(one, cost_axis, metric)).collect();
     if lines.iter().all(|lines| lines.runs.iter().all(|(curve, _)| curve.is_empty())) {
         return None;
     }
@@ -100,27 +98,11 @@ pub(crate) fn learning_curve_figure(
         _ => metric_label(metric),
     };
     let title = format!("{subject} vs. {against}");
-    let mut legend = Vec::from_iter(all.iter().map(|row| line_entry(row, &row.label)));
-    let mut add_reference = |class: &str, words: String| {
-        let entry = swatch_entry(&format!("<path class=\"{class}\" d=\"M1 7H39\"/>"), 40, &words);
-        legend.push(LegendEntry { is_narrow_only: true, ..entry });
-    };
-    if let Some(target) = shown_target(comparison) {
-        add_reference("target", format!("T: target {}", describe_target(metric, target)));
-    }
-    for (letter, baseline) in letters().zip(&comparison.baselines) {
-        add_reference(
-            "baseline",
-            format!("{letter}: {}, {}", baseline.name, format_metric(metric, baseline.metric_value)),
-        );
-    }
     let ends = metric_axis_range(comparison, metric, &lines);
-    let mut caption = String::from(
-        "Thin lines are individual runs. Thick lines are the mean of the completed runs, in which a run that has \
-         ended keeps its final result. ",
-    );
-    if lines.iter().any(|lines| lines.runs.iter().any(|(_, completed)| !completed)) {
-        caption.push_str("A cross marks the end of a run that did not complete. ");
+    let legend = legend(comparison, &lines, ends);
+    let mut caption = String::new();
+    if comparison.seeds.len() > 1 {
+        caption.push_str("Thick lines are the mean of the completed runs, in which a run that has ended keeps its final result. ");
     }
     caption.push_str(reading);
     caption.push_str(if metric.direction == Direction::Min {
@@ -139,6 +121,32 @@ pub(crate) fn learning_curve_figure(
     caption.push_str(&missing_rows_note(reason, lines.iter().filter(is_empty).map(|lines| lines.series)));
     let draw = |canvas: &Canvas| draw_curves(canvas, comparison, &lines, cost_axis, ends);
     Some(Figure::new(&title, legend, caption, draw))
+}
+
+fn legend(comparison: &Comparison, lines: &[SeriesCurves], (low, high): (f64, f64)) -> Vec<LegendEntry> {
+    let (metric, mut runs) = (&comparison.metric, lines.iter().flat_map(|it| &it.runs));
+    let mut legend = Vec::from_iter(lines.iter().map(|it| line_entry(it.series, &it.series.label)));
+    legend.extend((comparison.seeds.len() > 1).then(|| path_entry("run", LINE, "one seed")));
+    legend.extend(
+        runs.any(|(_, completed)| !completed).then(|| path_entry("cross", CROSS, "did not complete")),
+    );
+    legend.extend(
+        shown_target(comparison).map(|target| {
+            path_entry("target", LINE, &format!("target: {}", describe_target(metric, target)))
+        }),
+    );
+    for (index, baseline) in comparison.baselines.iter().enumerate() {
+        let value = baseline.metric_value;
+        if (low..=high).contains(&plotted(metric, value)) {
+            let swatch = format!("<path class=\"baseline\"{} d=\"{LINE}\"/>", dash(2 * index));
+            legend.push(swatch_entry(
+                &swatch,
+                40,
+                &format!("{}: {}", baseline.name, format_metric(metric, value)),
+            ));
+        }
+    }
+    legend
 }
 
 fn series_curves<'a>(series: &'a Series<'a>, cost_axis: CostAxis, metric: &Metric) -> SeriesCurves<'a> {
@@ -170,8 +178,8 @@ fn shown_target(comparison: &Comparison) -> Option<f64> {
     comparison.target.filter(|_| comparison.shown_metric() == comparison.metric)
 }
 
-/// Returns the bounds of the vertical axis. Modes differ mostly near their best results, so the worst fifth of the
-/// evaluations may be cut off. The target, every run's best result and every nearby baseline stay visible.
+/// Returns the bounds of the vertical axis. Modes differ mostly near the target and their best results, so
+/// the early evaluations may be cut off. The target, every run's best result and every nearby baseline stay visible.
 fn metric_axis_range(comparison: &Comparison, metric: &Metric, lines: &[SeriesCurves]) -> (f64, f64) {
     // In all of these values, higher is better.
     let oriented = |(curve, _): &(Curve, bool)| Vec::from_iter(curve.iter().map(|at| metric.oriented(at.1)));
@@ -185,7 +193,11 @@ fn metric_axis_range(comparison: &Comparison, metric: &Metric, lines: &[SeriesCu
     let (span_min, floor) =
         if *metric == Metric::default() { (2.0, 0.0) } else { (0.01 * top.abs(), f64::MIN) };
     let bests = runs.iter().filter_map(|run| run.iter().copied().reduce(f64::max));
-    let low = bests.chain(target).chain(values.get(values.len() / 5).copied()).fold(top - span_min, f64::min);
+    let below_target = target
+        .zip(values.first())
+        .map(|(target, &first)| (target - (top - target).max(0.1 * (target - first))).max(first).min(target));
+    let early = below_target.or(values.get(values.len() / 5).copied());
+    let low = bests.chain(early).fold(top - span_min, f64::min);
     let near = low - (top - low) * 0.3;
     let worst = baselines.clone().filter(|value| *value >= near).fold(low, f64::min).max(floor);
     let best = baselines.chain(target).fold(top, f64::max);
@@ -204,32 +216,29 @@ fn draw_curves(
 ) -> Drawing {
     let points = || lines.iter().flat_map(|lines| &lines.runs).flat_map(|(curve, _)| curve);
     let (x_low, x_high) = extent(points().map(|at| at.0));
-    let x_low = match cost_axis.scale() {
+    let scale = if is_crowded_near_zero(lines, cost_axis, x_high) { Scale::Log } else { cost_axis.scale() };
+    let x_low = match scale {
         Scale::Linear => x_low.min(0.0),
         // A log scale has no natural origin, so start near the first visible point and waste no space on
         // points outside the vertical range.
         Scale::Log => {
-            extent(points().filter(|at| (low..=high).contains(&at.1)).map(|at| at.0 * 0.8)).0.max(x_low)
+            let visible = points().filter(|at| at.0 > 0.0 && (low..=high).contains(&at.1));
+            extent(visible.map(|at| at.0 * 0.7)).0
         }
     };
-    let has_labels = shown_target(comparison).is_some() || !comparison.baselines.is_empty();
-    let labels_px = if has_labels { canvas.wide_or_narrow(122.0, 0.0) } else { 0.0 };
-    let canvas = &Canvas { width: canvas.width - labels_px, ..*canvas };
     let name = &axis_name(&comparison.shown_metric(), comparison.evaluated_on.label());
     let y_axis = YAxis { name, range: (low, high), max: None, format_tick: compact_number };
     let height_px = canvas.wide_or_narrow(310.0, 240.0);
-    let mut plot = Plot::new(canvas, height_px, cost_axis.scale(), (x_low, x_high), &y_axis);
-    plot.draw_x_axis(cost_axis.labels().1, canvas.wide_or_narrow(7, 4), cost_axis.tick_formatter());
-    draw_reference_lines(&mut plot, canvas, comparison);
+    let mut plot = Plot::new(canvas, height_px, scale, (x_low, x_high), &y_axis);
+    let x_name = format!("{}{}", cost_axis.labels().1, if scale == Scale::Log { ", log scale" } else { "" });
+    plot.draw_x_axis(&x_name, canvas.wide_or_narrow(7, 4), cost_axis.tick_formatter());
+    draw_reference_lines(&mut plot, comparison, (low, high));
     // A nested SVG element clips everything outside the axes.
     let ((left, right), (_, top)) = (plot.x.ends_px(), plot.y.ends_px());
     let [x, y, width, height] = [left, top, right - left, height_px].map(px);
     plot.body += &format!(
         "<svg x=\"{x}\" y=\"{y}\" width=\"{width}\" height=\"{height}\" viewBox=\"{x} {y} {width} {height}\">\n"
     );
-    if cost_axis == CostAxis::GradientEvaluations {
-        draw_baseline_curves(&mut plot, comparison);
-    }
     for one in lines {
         draw_runs(&mut plot, one);
     }
@@ -238,6 +247,15 @@ fn draw_curves(
     }
     plot.body += "</svg>\n";
     plot.finish()
+}
+
+/// Whether a row reaches the target so early that a linear axis up to `end` would not show when.
+fn is_crowded_near_zero(lines: &[SeriesCurves], cost_axis: CostAxis, end: f64) -> bool {
+    const FRACTION_MIN: f64 = 0.1;
+    let cost =
+        |cost: &Cost| if cost_axis == CostAxis::Time { cost.seconds } else { cost.gradient_evaluations };
+    let mut crossings = lines.iter().flat_map(|it| it.series.costs_at_target()).map(cost);
+    cost_axis != CostAxis::Rounds && crossings.any(|at| at > 0.0 && at < FRACTION_MIN * end)
 }
 
 /// Draws each run of a row, with a cross at its end if it did not complete.
@@ -263,7 +281,7 @@ fn draw_mean(plot: &mut Plot, SeriesCurves { series, mean, .. }: &SeriesCurves) 
     let (left, right) = plot.x.ends_px();
     let nearest = |fraction: f64| {
         let wanted = left + (right - left) * (fraction + 0.022 * (series.index % 12) as f64);
-        let places = mean.iter().map(|&point| plot.position_px(point));
+        let places = mean.iter().map(|&point| plot.position_px(point)).filter(|at| at.0.is_finite());
         places.min_by(|a, b| (a.0 - wanted).abs().total_cmp(&(b.0 - wanted).abs()))
     };
     let mut places: Vec<_> = [0.1, 0.4, 0.7].into_iter().filter_map(nearest).collect();
@@ -272,83 +290,16 @@ fn draw_mean(plot: &mut Plot, SeriesCurves { series, mean, .. }: &SeriesCurves) 
     plot.body += "\n</g>\n";
 }
 
-fn draw_baseline_curves(plot: &mut Plot, comparison: &Comparison) {
-    for baseline in &comparison.baselines {
-        let coordinates = baseline
-            .metric_curve
-            .iter()
-            .map(|&(examples, value)| (examples as f64, plotted(&comparison.metric, value)));
-        let curve: Curve = coordinates.filter(|at| at.1.is_finite()).collect();
-        if curve.len() > 1 {
-            plot.draw_line("baseline", "", &curve);
+/// Draws the target, and the baselines that lie within `low` and `high`.
+fn draw_reference_lines(plot: &mut Plot, comparison: &Comparison, (low, high): (f64, f64)) {
+    let (left, right) = (plot.x.low(), plot.x.high());
+    let target = shown_target(comparison).map(|target| ("target", 0, target));
+    let baselines =
+        (0..).zip(&comparison.baselines).map(|(index, it)| ("baseline", 2 * index, it.metric_value));
+    for (class, pattern, value) in target.into_iter().chain(baselines) {
+        let value = plotted(&comparison.metric, value);
+        if (low..=high).contains(&value) {
+            plot.draw_line(class, &dash(pattern), &[(left, value), (right, value)]);
         }
     }
-}
-
-/// Draws the target and the baselines, with their labels to the right of the plot.
-fn draw_reference_lines(Plot { x, y, body }: &mut Plot, canvas: &Canvas, comparison: &Comparison) {
-    let (left, right) = x.ends_px();
-    let mut labels: Vec<(f64, f64, &str, Vec<String>)> = Vec::new();
-    let metric = &comparison.metric;
-    let mut add = |value: f64, letter: String, name: String, class: &'static str| {
-        let value = plotted(metric, value);
-        if !value.is_finite() {
-            return;
-        }
-        // Rounding can put the best value just outside the axis.
-        let slack = 1e-6 * (y.high() - y.low());
-        let arrow = match value {
-            _ if value < y.low() - slack => "▾ ",
-            _ if value > y.high() + slack => "▴ ",
-            _ => "",
-        };
-        let at = y.position_px(value.clamp(y.low(), y.high()));
-        if arrow.is_empty() {
-            body.push_str(&line(class, (left, at), (right, at)));
-        }
-        let words = match canvas.is_narrow {
-            true => vec![format!("{}{letter}", arrow.trim_end())],
-            false => wrap(&format!("{arrow}{name}"), 19, ""),
-        };
-        labels.push((at, at, class, words));
-    };
-    if let Some(target) = shown_target(comparison) {
-        add(target, "T".to_owned(), format!("target {}", describe_target(metric, target)), "target");
-    }
-    for (letter, baseline) in letters().zip(&comparison.baselines) {
-        let name = format!("{} {}", baseline.name, format_metric(metric, baseline.metric_value));
-        add(baseline.metric_value, letter.to_string(), name, "baseline");
-    }
-    labels.sort_by(|a, b| a.0.total_cmp(&b.0));
-    separate_labels(&mut labels, y);
-    for (value_at, middle, class, words) in labels {
-        let begin = middle - (words.len() as f64 - 1.0) * LINE_HEIGHT_PX / 2.0;
-        body.push_str(&line("leader", (right, value_at), (right + canvas.wide_or_narrow(9.0, 5.0), middle)));
-        for (i, words) in words.iter().enumerate() {
-            let class = if class == "target" { "" } else { "soft" };
-            let at = (right + canvas.wide_or_narrow(12.0, 7.0), begin + i as f64 * LINE_HEIGHT_PX + 4.0);
-            body.push_str(&text(at.0, at.1, TextAnchor::Start, class, words));
-        }
-    }
-}
-
-const LINE_HEIGHT_PX: f64 = 15.0;
-
-/// Shifts labels vertically so that they do not overlap. They must be sorted from top to bottom.
-fn separate_labels(labels: &mut [(f64, f64, &str, Vec<String>)], y: &Axis) {
-    let height = |label: &(f64, f64, &str, Vec<String>)| label.3.len() as f64 * LINE_HEIGHT_PX;
-    let mut free = f64::NEG_INFINITY;
-    for label in labels.iter_mut() {
-        label.1 = label.1.max(free + height(label) / 2.0);
-        free = label.1 + height(label) / 2.0 + 2.0;
-    }
-    let mut free = y.position_px(y.low()) + 8.0;
-    for label in labels.iter_mut().rev() {
-        label.1 = label.1.min(free - height(label) / 2.0);
-        free = label.1 - height(label) / 2.0 - 2.0;
-    }
-}
-
-fn letters() -> impl Iterator<Item = char> {
-    'a'..='z'
 }

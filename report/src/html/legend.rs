@@ -7,6 +7,13 @@ use crate::series::Series;
 /// The number of series colors that the style sheet defines.
 pub(crate) const COLOR_COUNT: usize = 12;
 
+/// The paths of [`path_entry`].
+pub(crate) const LINE: &str = "M1 7H39";
+pub(crate) const SQUARE: &str = "M1 1h12v12h-12z";
+pub(crate) const WHISKER: &str = "M1 7H13";
+pub(crate) const CROSS: &str = "M2.5 2.5l9 9m0 -9l-9 9";
+pub(crate) const RING: &str = "M1 7a6 6 0 1 0 12 0a6 6 0 1 0 -12 0";
+
 /// The SVG `stroke-dasharray` values that distinguish lines. The first is solid.
 const DASH_PATTERNS: [&str; 12] = [
     "",
@@ -76,15 +83,15 @@ pub(crate) fn marker_entry(row: &Series) -> LegendEntry {
     swatch_entry(&format!("<g class=\"{}\">{marker}</g>", series_color(row)), 14, &row.label)
 }
 
+/// A legend entry with a path of this class, which is gray unless the class has its own color.
+pub(crate) fn path_entry(class: &str, path: &str, label: &str) -> LegendEntry {
+    let width = if path == LINE { 40 } else { 14 };
+    swatch_entry(&format!("<g class=\"neutral\"><path class=\"{class}\" d=\"{path}\"/></g>"), width, label)
+}
+
 /// Returns a legend entry with a custom swatch of `width` by 14 pixels.
 pub(crate) fn swatch_entry(swatch: &str, width: u32, label: &str) -> LegendEntry {
-    LegendEntry {
-        swatch: swatch.to_owned(),
-        width,
-        label: label.to_owned(),
-        is_narrow_only: false,
-        is_toggle: false,
-    }
+    LegendEntry { swatch: swatch.to_owned(), width, label: label.to_owned(), is_toggle: false }
 }
 
 /// A swatch and its label.
@@ -94,8 +101,6 @@ pub(crate) struct LegendEntry {
     pub(crate) swatch: String,
     pub(crate) width: u32,
     pub(crate) label: String,
-    /// Whether the wide drawing has this label in itself.
-    pub(crate) is_narrow_only: bool,
     /// Whether a click hides the line, as on the dashboard.
     pub(crate) is_toggle: bool,
 }
@@ -112,7 +117,7 @@ impl LegendEntry {
                 "<li><button type=\"button\" data-of=\"{label}\" aria-pressed=\"true\">{content}</button></li>"
             );
         }
-        format!("<li{}>{content}</li>", if self.is_narrow_only { " class=\"small-only\"" } else { "" })
+        format!("<li>{content}</li>")
     }
 }
 

@@ -1,11 +1,12 @@
 //! Renders a comparison as a self-contained HTML page.
 //!
-//! The page starts with the conclusion, the main figure and the warnings, followed by the tables, the other
-//! figures and the setup. Styles are embedded, and each `Figure` is inline SVG in a wide and a narrow
+//! The page starts with the verdict, the main figure and the warnings, followed by the main table, the causes,
+//! the details and the setup. Styles are embedded, and each `Figure` is inline SVG in a wide and a narrow
 //! version.
 
 pub(crate) mod axis;
 mod bars;
+mod breakdown;
 pub(crate) mod canvas;
 mod clients;
 mod curves;
@@ -15,16 +16,18 @@ pub(crate) mod legend;
 pub(crate) mod plot;
 mod standalone;
 mod sweeps;
+mod tuning;
 
 use windlass_common::metric::{LOG_LOSS, LOSS, Metric};
 
-use crate::conclusion::conclusion;
-use crate::data::Comparison;
-use crate::narrative::{findings, setup_facts};
-use crate::series::{Series, series};
+use crate::data::{Comparison, Sweep};
+use crate::narrative::{conditions, findings, setup_facts};
+use crate::overview::overview;
+use crate::series::{Series, has_staleness, series};
 use crate::sweep::split_by_sweep_value;
 use crate::table::{Align, Table};
 use crate::tables::tables;
+use crate::verdict::verdict;
 use canvas::Figure;
 use curves::CostAxis;
 pub(crate) use escape::{escape, px};
@@ -67,19 +70,17 @@ pub fn html(comparison: &Comparison) -> String {
         generated_css()
     );
     let figures = figures(comparison, &all);
-    page.push_str(&summary(comparison, figures.first()));
+    let figures = figures.iter().zip(files(comparison, &figures)).zip(1..);
+    let mut figures = figures.map(|((figure, file), number)| figure.html(Some(number), Some(&file)));
+    page.push_str(&summary(comparison, &figures.next().unwrap_or_default()));
+    let tables = Vec::from_iter(overview(comparison).into_iter().chain(tables(comparison)));
+    let mut tables = tables.iter().zip(1..).map(|(table, number)| table_html(table, number, &all));
     page.push_str("<h2>Results</h2>\n");
-    for (i, table) in tables(comparison).iter().enumerate() {
-        page.push_str(&table_html(table, i + 1, &all));
-    }
+    page.extend(tables.next());
     page.push_str(&list(&findings(comparison)));
-    if figures.len() > 1 {
-        page.push_str("<h2>More figures</h2>\n<div class=\"figures\">\n");
-        for (i, figure) in figures.iter().enumerate().skip(1) {
-            page.push_str(&figure.html(Some(i + 1)));
-        }
-        page.push_str("</div>\n");
-    }
+    page.push_str(&format!("<div class=\"figures\">\n{}</div>\n", String::from_iter(figures)));
+    page.push_str("<h2>Details</h2>\n");
+    page.extend(tables);
     page.push_str("<h2>Setup and method</h2>\n<dl>\n");
     for (name, value) in setup_facts(comparison) {
         page.push_str(&format!("<dt>{}</dt><dd>{}</dd>\n", escape(name), escape(&value)));
@@ -95,26 +96,34 @@ pub fn html(comparison: &Comparison) -> String {
 
 /// Returns the name and the contents of an SVG file for each figure of the page.
 pub fn svg_figures(comparison: &Comparison) -> Vec<(String, String)> {
+    files(comparison, &figures(comparison, &series(comparison)))
+}
+
+fn files(comparison: &Comparison, figures: &[Figure]) -> Vec<(String, String)> {
     let mut files = Vec::<(String, String)>::new();
-    for (number, figure) in (1..).zip(figures(comparison, &series(comparison))) {
+    for (number, figure) in (1..).zip(figures) {
         let stem = standalone::file_stem(&figure.title);
         let is_taken = files.iter().any(|(name, _)| name.strip_suffix(".svg") == Some(&stem));
         let name = if is_taken { format!("{stem}_{number}.svg") } else { format!("{stem}.svg") };
-        let contents = standalone::svg(&name, &figure, &comparison.version);
+        let contents = standalone::svg(&name, figure, &comparison.version);
         files.push((name, contents));
     }
     files
 }
 
-/// Renders the top of the page: the conclusion, the main figure and the warnings.
-fn summary(comparison: &Comparison, figure: Option<&Figure>) -> String {
+/// Renders the top of the page: the verdict, the main figure and the warnings.
+fn summary(comparison: &Comparison, figure: &str) -> String {
     let warning = |text: &String| {
         format!("<p class=\"alert\" role=\"note\"><b>Warning:</b> {}</p>\n", escape_with_code_spans(text))
     };
+    let paragraph = |class: &str, text: &String| format!("<p{class}>{}</p>\n", escape_with_code_spans(text));
+    let mut text = String::from_iter(verdict(comparison).iter().map(|text| paragraph("", text)));
+    text.extend(comparison.next_step.iter().map(|flags| paragraph("", &format!("Try next: `{flags}`"))));
+    text.extend(conditions(comparison).iter().map(|text| paragraph(" class=\"note\"", text)));
+    let emphasis =
+        if comparison.sweep.as_ref().is_none_or(Sweep::varies_workers) { " with-lead" } else { "" };
     format!(
-        "<section class=\"summary\">\n{}{}<div class=\"alerts\">\n{}</div>\n</section>\n",
-        list(&conclusion(comparison)),
-        figure.map(|figure| figure.html(Some(1))).unwrap_or_default(),
+        "<section class=\"summary\">\n<div class=\"verdict{emphasis}\">\n{text}</div>\n{figure}<div class=\"alerts\">\n{}</div>\n</section>\n",
         comparison.warnings.iter().map(warning).collect::<String>()
     )
 }
@@ -144,37 +153,60 @@ fn figures(comparison: &Comparison, all: &[Series]) -> Vec<Figure> {
 }
 
 fn draw_figures(comparison: &Comparison, all: &[Series]) -> Vec<Figure> {
-    let by_loss =
-        (![LOSS, LOG_LOSS].contains(&comparison.shown_metric().name.as_str())).then(|| Comparison {
-            metric: Metric::standard(LOSS),
-            target: None,
-            baselines: Vec::new(),
-            ..comparison.clone()
-        });
     if let Some(sweep) = &comparison.sweep {
-        let parts = [comparison].into_iter().chain(&by_loss).flat_map(split_by_sweep_value);
-        let curves = parts.filter_map(|(value, part)| {
-            let figure = curves::learning_curve_figure(&part, &series(&part), CostAxis::Time)?;
-            Some(Figure { title: format!("{} at {}={}", figure.title, sweep.flag, value?), ..figure })
-        });
-        return sweeps::figures(comparison, sweep, all).into_iter().chain(curves).collect();
+        let mut figures = sweeps::figures(comparison, sweep, all);
+        figures.splice(figures.len().min(1)..figures.len().min(1), breakdown::figure(comparison, all));
+        for (value, mut part) in split_by_sweep_value(comparison) {
+            if part.modes.iter().all(|mode| mode.is_baseline) {
+                continue;
+            }
+            if sweep.varies_workers() {
+                part.modes.extend(comparison.modes.iter().filter(|mode| mode.is_baseline).cloned());
+            }
+            let rows = in_colors_of(series(&part), all);
+            let of_value =
+                [curves::learning_curve_figure(&part, &rows, CostAxis::Time), tuning::figure(&rows)];
+            let title =
+                |figure: &Figure| format!("{} at {}={}", figure.title, sweep.flag, value.unwrap_or_default());
+            figures.extend(of_value.into_iter().flatten().map(|it| Figure { title: title(&it), ..it }));
+        }
+        return figures;
     }
     let curve = |cost_axis| curves::learning_curve_figure(comparison, all, cost_axis);
-    let loss_curve = |cost_axis| curves::learning_curve_figure(by_loss.as_ref()?, all, cost_axis);
+    let loss_curve = || {
+        let metric = Metric::standard(LOSS);
+        let by_loss = Comparison { metric, target: None, baselines: Vec::new(), ..comparison.clone() };
+        curves::learning_curve_figure(&by_loss, all, CostAxis::Time)
+    };
+    let is_by_loss = [LOSS, LOG_LOSS].contains(&comparison.shown_metric().name.as_str());
+    let is_skewed = all.iter().any(|row| row.mode.is_skewed);
     let figures = [
         (!comparison.sites.is_empty()).then(|| curve(CostAxis::Rounds)).flatten(),
         curve(CostAxis::Time),
-        curve(CostAxis::WireBytes),
+        breakdown::figure(comparison, all),
         curve(CostAxis::GradientEvaluations),
-        loss_curve(CostAxis::Time),
-        loss_curve(CostAxis::GradientEvaluations),
+        curve(CostAxis::WireBytes),
+        tuning::figure(all),
+        (!is_by_loss).then(loss_curve).flatten(),
         bars::idle_figure(all),
-        bars::staleness_figure(all),
+        has_staleness(all).then(|| bars::staleness_figure(all)).flatten(),
         clients::accuracy_figure(all),
         clients::contributions_figure(all),
-        heatmap::partition_figure(&comparison.class_counts, &comparison.partition),
+        is_skewed
+            .then(|| heatmap::partition_figure(&comparison.class_counts, &comparison.partition))
+            .flatten(),
     ];
     figures.into_iter().flatten().collect()
+}
+
+/// Gives the rows of one sweep value the styles that their modes have in the figures of the whole sweep.
+fn in_colors_of<'a>(mut rows: Vec<Series<'a>>, all: &[Series]) -> Vec<Series<'a>> {
+    for row in &mut rows {
+        if let Some(first) = all.iter().find(|other| other.full_name == row.full_name) {
+            (row.index, row.color_index) = (first.index, first.color_index);
+        }
+    }
+    rows
 }
 
 fn table_html(table: &Table, number: usize, all: &[Series]) -> String {
@@ -204,23 +236,24 @@ fn table_html(table: &Table, number: usize, all: &[Series]) -> String {
         let badge = row.series.and_then(|at| all.get(at)).map_or(String::new(), legend::badge);
         html.push_str("<tr>");
         for (i, cell) in row.cells.iter().enumerate() {
+            let attributes =
+                format!("{} data-label=\"{}\"", classes(i, false), escape(&table.columns[i].heading));
             html.push_str(&match i {
                 0 => format!("<th scope=\"row\">{badge}{}</th>", escape(cell)),
+                _ if cell.is_empty() => format!("<td{attributes}></td>"),
                 _ if table.columns[i].align == Align::Right => {
-                    format!(
-                        "<td{}><span>{}</span></td>",
-                        classes(i, false),
-                        escape(cell).replace(" ± ", "</span> <span>± ")
-                    )
+                    let parts =
+                        escape(cell).replace(" ± ", "</span> <span>± ").replace(" (", "</span> <span>(");
+                    format!("<td{attributes}><span>{parts}</span></td>")
                 }
-                _ => format!("<td{}>{}</td>", classes(i, false), escape(cell)),
+                _ => format!("<td{attributes}>{}</td>", escape(cell)),
             });
         }
         html.push_str("</tr>\n");
     }
     html.push_str("</tbody>\n</table>\n</div>\n");
-    for note in &table.notes {
-        html.push_str(&format!("<p class=\"note\">{}</p>\n", escape(note)));
+    if !table.notes.is_empty() {
+        html.push_str(&format!("<p class=\"note\">{}</p>\n", escape(&table.notes.join(" "))));
     }
     let omitted: Vec<&str> = (0..table.columns.len())
         .filter(|i| is_omitted(*i))

@@ -58,9 +58,11 @@ impl Plot {
     /// Draws a line through the points, or a dot if there is only one.
     pub(crate) fn draw_line(&mut self, class: &str, attributes: &str, points: &[(f64, f64)]) {
         let mut places: Vec<(f64, f64)> = points.iter().map(|&point| self.position_px(point)).collect();
+        // Zero has no place on a log scale.
+        places.retain(|at| at.0.is_finite());
         let Some(last) = places.pop() else { return };
         if places.is_empty() {
-            return self.draw_dot(points[0]);
+            return self.draw_dot(points[points.len() - 1]);
         }
         // Points within a pixel of the previous one are invisible, and would only increase the file size.
         places.dedup_by(|next, kept| (next.0 - kept.0).abs() < 1.0 && (next.1 - kept.1).abs() < 1.0);

@@ -6,6 +6,7 @@ use super::legend::{COLOR_COUNT, LegendEntry};
 use super::{FIGURE_STYLE, STYLE, shade_css};
 use crate::format::ellipsize;
 
+const TITLE_PX: f64 = 26.0;
 const LEGEND_LINE_PX: f64 = 20.0;
 const LABEL_CHARACTERS_MAX: usize = 85;
 
@@ -27,11 +28,12 @@ pub(super) fn file_stem(title: &str) -> String {
 
 pub(super) fn svg(name: &str, figure: &Figure, version: &str) -> String {
     let (legend, top) = draw_legend(&figure.legend);
+    let title = text(2.0, 17.0, TextAnchor::Start, "title", &ellipsize(&figure.title, LABEL_CHARACTERS_MAX));
     let (width, height) = (px(WIDE.width), px(top + figure.wide.height));
     format!(
         "{}<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{width}\" height=\"{height}\" viewBox=\"0 0 {width} {height}\" \
          font-family=\"Helvetica, Arial, sans-serif\">\n<title>{}</title>\n<desc>{} Windlass {}.</desc>\n<style>\n{}</style>\n\
-         <rect width=\"{width}\" height=\"{height}\" fill=\"#ffffff\"/>\n{legend}<g transform=\"translate(0 {})\">\n{}</g>\n</svg>\n",
+         <rect width=\"{width}\" height=\"{height}\" fill=\"#ffffff\"/>\n{title}{legend}<g transform=\"translate(0 {})\">\n{}</g>\n</svg>\n",
         first_line(name),
         escape(&figure.title),
         escape(&figure.caption),
@@ -42,10 +44,10 @@ pub(super) fn svg(name: &str, figure: &Figure, version: &str) -> String {
     )
 }
 
-/// Returns the entries in as many lines as they need, and the height of those.
+/// Returns the entries in as many lines as they need below the title, and where those end.
 fn draw_legend(entries: &[LegendEntry]) -> (String, f64) {
-    let (mut body, mut x, mut bottom) = (String::new(), f64::INFINITY, 0.0);
-    for entry in entries.iter().filter(|entry| !entry.is_narrow_only) {
+    let (mut body, mut x, mut bottom) = (String::new(), f64::INFINITY, TITLE_PX);
+    for entry in entries {
         let (label, indent) = (ellipsize(&entry.label, LABEL_CHARACTERS_MAX), f64::from(entry.width) + 6.0);
         let width = indent + label.chars().count() as f64 * WIDE.character_width;
         if x + width > WIDE.width {
@@ -62,7 +64,8 @@ fn draw_legend(entries: &[LegendEntry]) -> (String, f64) {
 /// The page's light theme without CSS variables, which drawing programs and PDF converters do not support.
 fn style() -> String {
     let colors = String::from_iter((0..COLOR_COUNT).map(|i| format!(".c{i} {{ color: var(--c{i}); }}\n")));
-    let rules = [FIGURE_STYLE, &colors, &shade_css()].concat().replace("var(--c)", "currentColor");
+    let rules = [FIGURE_STYLE, &colors, &shade_css()].concat();
+    let rules = rules.replace("var(--c)", "currentColor").replace("--c:", "color:");
     let theme = STYLE.split('}').next().unwrap_or_default();
     let variables = theme.split(';').filter_map(|declaration| declaration.trim().split_once(": "));
     variables.fold(rules, |rules, (name, value)| rules.replace(&format!("var({name})"), value))

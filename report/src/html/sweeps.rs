@@ -2,7 +2,7 @@
 
 use super::axis::{Axis, Scale, extent};
 use super::canvas::{Canvas, Drawing, Figure, TextAnchor, line, text};
-use super::legend::{dash, line_entry, marker, series_color, swatch_entry};
+use super::legend::{LINE, dash, line_entry, marker, path_entry, series_color};
 use super::plot::{Plot, YAxis};
 use crate::data::{Comparison, Cost, RunResult, Sweep};
 use crate::format::{byte_tick, compact_number, count_tick, ellipsize};
@@ -81,8 +81,7 @@ pub(crate) fn figures(comparison: &Comparison, sweep: &Sweep, all: &[Series]) ->
     });
     let throughput = PlottedMetric { format_tick: count_tick, ..throughput };
     if sweep.varies_workers() {
-        quantities.push(throughput);
-        quantities.extend(scaling(sweep));
+        quantities.push(scaling(sweep));
         quantities.push(final_result(comparison));
     } else {
         let position = if comparison.target_is_default { 0 } else { quantities.len() };
@@ -110,19 +109,13 @@ fn final_result(comparison: &Comparison) -> PlottedMetric<'static> {
     PlottedMetric { starts_at_zero: false, max, ..quantity }
 }
 
-fn scaling(sweep: &Sweep) -> [PlottedMetric<'static>; 2] {
+fn scaling(sweep: &Sweep) -> PlottedMetric<'static> {
     let workers: Vec<f64> = sweep.values.iter().filter_map(|value| value.parse().ok()).collect();
     let fewest = workers.iter().copied().fold(f64::INFINITY, f64::min);
-    let speedup = PlottedMetric::new("Speedup", "throughput relative to the fewest workers", |line, row| {
+    let speedup = PlottedMetric::new("Speedup", "relative throughput", |line, row| {
         Vec::from_iter(line.scaling(row).map(|scaling| scaling.speedup))
     });
-    let efficiency = PlottedMetric::new("Efficiency", "speedup per worker (%)", |line, row| {
-        Vec::from_iter(line.scaling(row).map(|scaling| scaling.efficiency * 100.0))
-    });
-    [
-        PlottedMetric { ideal: workers.iter().map(|count| count / fewest).collect(), ..speedup },
-        PlottedMetric { ideal: vec![100.0; workers.len()], ..efficiency },
-    ]
+    PlottedMetric { ideal: workers.iter().map(|count| count / fewest).collect(), ..speedup }
 }
 
 /// A row's mean, minimum and maximum over seeds at one sweep value.
@@ -151,14 +144,21 @@ fn figure(sweep: &Sweep, lines: &[SweepLine], quantity: &PlottedMetric) -> Optio
     marks.iter().flatten().flatten().next()?;
     let mut legend: Vec<_> = lines.iter().map(|line| line_entry(line.first_row, &line.name)).collect();
     if !quantity.ideal.is_empty() {
-        legend.push(swatch_entry("<path class=\"baseline\" d=\"M1 7H39\"/>", 40, "ideal"));
+        legend.push(path_entry("baseline", LINE, "ideal"));
+    }
+    if marks.iter().flatten().flatten().any(|mark| mark.low < mark.high) {
+        legend.push(path_entry("cross", "M7 1V13", "range of the seeds"));
     }
     let rows = lines.iter().zip(&marks).flat_map(|(line, marks)| line.rows.iter().zip(marks));
     let absent = rows.filter(|(_, mark)| mark.is_none()).filter_map(|(row, _)| *row);
     let caption = format!(
-        "Markers are means over seeds, and whiskers span the lowest and highest seed. The values of {} are evenly \
-         spaced, not to scale.{}",
+        "Markers are means over seeds. The values of {} are evenly spaced, not to scale.{}{}",
         sweep.flag,
+        if marks.iter().flatten().flatten().any(|it| it.is_upper_bound) {
+            " ≤ marks an upper bound."
+        } else {
+            ""
+        },
         missing_rows_note("at least one run has no result", absent)
     );
     let draw = |canvas: &Canvas| draw_sweep(canvas, sweep, lines, &marks, quantity);

@@ -11,7 +11,7 @@ pub(super) fn sections(run: &LiveRun, view: &View) -> Vec<Section> {
     let counts = Vec::from_iter(run.clients.iter().map(|client| client.class_counts.clone()));
     let classes = heatmap::partition_figure(&counts, &describe_shown_clients(run));
     vec![
-        Section::new("classes", classes.map_or_else(String::new, |figure| figure.html(None))),
+        Section::new("classes", classes.map_or_else(String::new, |figure| figure.html(None, None))),
         Section::new("client-accuracy", accuracy_chart(run)),
         Section::new("clients", client_table(run, view)),
     ]

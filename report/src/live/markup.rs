@@ -171,6 +171,6 @@ pub(super) fn with_tooltips(figure: &Figure, readouts: &[TooltipSeries]) -> Stri
         "<div tabindex=\"0\" role=\"group\" aria-label=\"{}: use the arrow keys to inspect\" data-readouts=\"{}\">{}</div>",
         escape(&figure.title),
         escape(&readouts),
-        figure.html(None)
+        figure.html(None, None)
     )
 }

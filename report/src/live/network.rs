@@ -52,7 +52,7 @@ pub(super) fn sections(run: &LiveRun, view: &View) -> Vec<Section> {
         ]
     });
     vec![
-        Section::new("network", graph.html(None)),
+        Section::new("network", graph.html(None, None)),
         Section::new("nodes", table("Process status", rows, "") + &pages),
     ]
 }

@@ -111,5 +111,6 @@ fn placement_figure(run: &LiveRun, variables: &[VariableSlices<'_>]) -> String {
         run.shards.iter().take(COLOR_COUNT).map(|s| (color_class(s.shard), format!("shard {}", s.shard))),
     );
     let legend = legend(names.iter().map(|(class, name)| (class.as_str(), name.as_str())));
-    Figure::new("Parameter placement", legend, "The largest variables come first.".into(), draw).html(None)
+    Figure::new("Parameter placement", legend, "The largest variables come first.".into(), draw)
+        .html(None, None)
 }

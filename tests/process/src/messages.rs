@@ -126,7 +126,10 @@ fn questions() -> Vec<ControlRequest> {
             is_frozen: false,
         }]),
         ControlRequest::Validated { round: Some(0), examples: 10, metrics: metrics(), coverage: None },
-        ControlRequest::Reached(windlass_common::records::Milestone::Ready { model: None }),
+        ControlRequest::Reached(windlass_common::records::Milestone::Ready {
+            model: None,
+            software: Vec::new(),
+        }),
     ]
 }
 

@@ -162,6 +162,7 @@ fn plan(mode: Mode, codecs: Codecs, workers: u32) -> Plan {
             process_group: None,
             evaluate_every: EVALUATED,
             overlap: true,
+            evaluate_early: false,
             balance: false,
         },
         optimizer: "momentum".parse().unwrap(),

@@ -176,6 +176,7 @@ impl Config {
                 process_group: None,
                 evaluate_every: 1 << 40,
                 overlap: true,
+                evaluate_early: false,
                 balance: false,
             },
             codecs: self.codecs,

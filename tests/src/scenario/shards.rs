@@ -115,6 +115,7 @@ pub(super) fn build_plan(command: &Command, servers: u32, shards_per_server: u32
             process_group: None,
             evaluate_every: command.get_or("evaluate", 1 << 40)?,
             overlap: true,
+            evaluate_early: false,
             balance: false,
         },
         codecs: Codecs { push: command.get_or("push_codec", Codecs::default().push)?, ..Codecs::default() },

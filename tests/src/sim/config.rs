@@ -301,6 +301,7 @@ impl Config {
                 process_group: None,
                 evaluate_every: self.evaluation_interval,
                 overlap: true,
+                evaluate_early: false,
                 balance: false,
             },
             codecs: self.codecs,

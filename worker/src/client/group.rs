@@ -169,7 +169,9 @@ impl Group {
     }
 
     async fn run(&mut self, mut call: Collective<'_>) -> Result<Gathered, ClientError> {
-        self.calls.run(&mut call, None).await.map_err(|error| self.calls.watch.explain(error))?;
+        let started = Instant::now();
+        let held = self.calls.run(&mut call, None).await.map_err(|error| self.calls.watch.explain(error))?;
+        *self.calls.watch.group_hold.lock() += held.since(started);
         // Close the streams, because a connection allows a limited number of them and a worker may have any
         // number of groups.
         for ShardCallStreams { direct, aggregated } in std::mem::take(&mut self.calls.streams) {

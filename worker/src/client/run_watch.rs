@@ -31,6 +31,8 @@ pub struct RunWatch {
     pub(super) was_rejected: AtomicBool,
     /// Whether an update has missed its round's deadline since the last `take_lateness`.
     pub(super) was_late: AtomicBool,
+    /// How long the calls of groups have waited for other members since the last `take_group_hold`.
+    pub(super) group_hold: Mutex<Duration>,
     /// The `RunId` of the run, or 0 until the client has joined one.
     id: AtomicU64,
     /// The number of the lineage that the client last joined, which changes when the run resumes.
@@ -44,6 +46,11 @@ pub struct RunWatch {
 }
 
 impl RunWatch {
+    /// How long the calls of this worker's groups have waited for other members since the last call of this method.
+    pub fn take_group_hold(&self) -> Duration {
+        std::mem::take(&mut self.group_hold.lock())
+    }
+
     /// Whether an observer has asked the workers to stop training and finish normally.
     pub fn is_stopping(&self) -> bool {
         self.is_stopping.load(Ordering::Relaxed)

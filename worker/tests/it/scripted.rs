@@ -64,6 +64,7 @@ pub(crate) fn plan(shards: u32) -> Plan {
             compute_threads: 1,
             evaluate_every: 100,
             overlap: true,
+            evaluate_early: false,
             balance: false,
             interval: None,
             share: None,

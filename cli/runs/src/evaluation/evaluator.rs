@@ -201,7 +201,7 @@ impl Iterator for Snapshots {
                 if point == self.first && point > 0 {
                     return self.next();
                 }
-                Some(EvalEvent::Skipped { examples: point.saturating_mul(plan.training.evaluate_every) })
+                Some(EvalEvent::Skipped { examples: plan.training.evaluation_position(point) })
             }
             Err(error) => Some(event_of(&error)),
         }

@@ -66,6 +66,8 @@ pub(super) struct Rollback {
 pub(crate) struct ScriptMilestones {
     pub(crate) was_ready: bool,
     pub(crate) initial_model: Option<InitialModel>,
+    /// The versions of Python and the frameworks, on all workers.
+    pub(crate) software: BTreeSet<String>,
     /// When rank 0 last got the result of a training.
     pub(super) finished_us: Option<u64>,
     /// The steps in which rank 0 has waited in the script's own collectives, and all its steps.
@@ -197,7 +199,8 @@ impl History {
     fn reach(&mut self, at_us: u64, worker: WorkerId, milestone: &Milestone) {
         let script = &mut self.script;
         match milestone {
-            Milestone::Ready { model } => {
+            Milestone::Ready { model, software } => {
+                script.software.extend(software.iter().cloned());
                 self.clock.add_ready(at_us);
                 script.was_ready = true;
                 script.initial_model = script.initial_model.take().or_else(|| model.clone());

@@ -108,7 +108,10 @@ fn random_history(seed: u64) -> (Logs, Vec<(u32, f64)>, u64) {
             logs.restore(rng.below(500), steps.len() as u64);
             logs.add(
                 7,
-                Event::Milestone { worker: WorkerId(0), milestone: Milestone::Ready { model: None } },
+                Event::Milestone {
+                    worker: WorkerId(0),
+                    milestone: Milestone::Ready { model: None, software: Vec::new() },
+                },
             );
         }
         let (client, loss) = (rng.below(3) as u32, rng.below(1000) as f64);

@@ -40,10 +40,16 @@ const EMULATED: [&str; 8] = [
     "server-link-rate",
     "link-latency",
 ];
-/// The name of a script's baseline. No other row can have it, because of its spaces.
+/// The name of the row of the single worker. No other row can have it, because of its spaces.
 pub const SINGLE_WORKER: &str = "one worker alone";
-/// The settings that the baseline of a script does not share with the modes, because it has a single worker.
-const OF_SEVERAL_WORKERS: [&str; 14] = [
+/// The settings that the single worker need not share with the modes.
+const OF_SEVERAL_WORKERS: [&str; 20] = [
+    "batch-size",
+    "optimizer",
+    "client-dropout",
+    "replicas",
+    "server-nodes",
+    "simulate",
     "workers",
     "servers",
     "shards-per-server",
@@ -93,7 +99,7 @@ pub struct Row {
     /// Whether the learning rate was chosen for this mode, by hand or by `tuning`.
     pub has_own_lr: bool,
     pub tuning: Option<LearningRateSearch>,
-    /// Whether this is the single worker that a script's modes are measured against.
+    /// Whether this is the single worker that the modes are measured against.
     pub is_baseline: bool,
     pub runs: Vec<Run>,
 }
@@ -173,8 +179,10 @@ pub fn assemble(mut input: ReportInput) -> Outcome<Comparison> {
     input.warnings.extend(with_sites.iter().filter_map(|record| sites::rejection_warning(record)));
     comparison.sites = sites::results(&with_sites);
     for row in &mut input.rows {
-        let runs = row.runs.iter_mut().map(|run| run_result(run, input.target, &mut datasets)).collect();
-        comparison.modes.push(ModeResult { runs, ..mode_result(row) });
+        let runs = row.runs.iter_mut().map(|run| run_result(run, input.target, &mut datasets));
+        let runs = runs.map(|run| if row.is_baseline { run.without_traffic() } else { run }).collect();
+        let is_skewed = row.records().next().is_some_and(|record| is_skewed(&record.plan, &mut datasets));
+        comparison.modes.push(ModeResult { runs, is_skewed, ..mode_result(row) });
     }
     datasets.finish()?;
     if input.rows.iter().any(|row| row.is_named) {
@@ -232,10 +240,11 @@ fn list_modes(results: &mut [ModeResult], rows: &[Row]) {
 /// The comparison as if its baseline had the workers, the partition and the network of the first mode.
 fn without_baseline_differences(comparison: &Comparison, rows: &[Row]) -> Comparison {
     let mut compared = comparison.clone();
-    let Some(first) = comparison.modes.iter().find(|mode| !mode.settings.is_empty()) else { return compared };
+    let others = || comparison.modes.iter().filter(|mode| !mode.is_baseline && !mode.settings.is_empty());
     let is_expected = |setting: &Setting| OF_SEVERAL_WORKERS.contains(&setting.name.as_str());
     for (mode, row) in compared.modes.iter_mut().zip(rows) {
-        if row.is_baseline && !mode.settings.is_empty() {
+        let first = others().find(|other| other.sweep_value == mode.sweep_value).or(others().next());
+        if let Some(first) = first.filter(|_| row.is_baseline && !mode.settings.is_empty()) {
             mode.settings.retain(|setting| !is_expected(setting));
             mode.settings.extend(first.settings.iter().filter(|setting| is_expected(setting)).cloned());
         }
@@ -298,6 +307,28 @@ fn describe(input: &ReportInput, datasets: &mut Datasets) -> Comparison {
     }
 }
 
+/// Whether the labels of the average client differ much from those of all clients. The labels of a script are unknown,
+/// so its partition decides.
+fn is_skewed(plan: &Plan, datasets: &mut Datasets) -> bool {
+    /// The total variation distance from which a distribution of labels counts as different.
+    const DISTANCE_MIN: f64 = 0.2;
+    let partition = &plan.clients.partition;
+    if plan.clients.count == 1
+        || matches!(partition, Partition::Iid | Partition::Lognormal { .. } | Partition::Own)
+    {
+        return false;
+    }
+    let Some(split) = datasets.of(plan).ok().and_then(|scorer| scorer.split()) else { return true };
+    let sizes = split.table.sizes();
+    let total = sizes.iter().sum::<u64>() as f64;
+    let misplaced = |class: usize| {
+        let counts = || split.table.rows().map(move |row| f64::from(row[class]));
+        let fraction = counts().sum::<f64>() / total;
+        counts().zip(&sizes).map(|(count, &size)| (count - fraction * size as f64).abs()).sum::<f64>()
+    };
+    (0..split.table.classes()).map(misplaced).sum::<f64>() / (2.0 * total) >= DISTANCE_MIN
+}
+
 fn run_result(run: &mut Run, target: Option<f64>, datasets: &mut Datasets) -> RunResult {
     match run {
         Run::Recorded(record) => {
@@ -344,7 +375,7 @@ fn mode_result(row: &Row) -> ModeResult {
             .and_then(|(_, summary)| summary.launcher.machine.as_ref())
             .map(|machine| machine.cores.into()),
         settings: ended.map(|(record, _)| record.settings()).unwrap_or_default(),
-        runs: Vec::new(),
+        ..ModeResult::default()
     }
 }
 

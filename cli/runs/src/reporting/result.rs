@@ -3,7 +3,9 @@
 use windlass_common::codec::{Codec, Patch};
 use windlass_common::metric::Metric;
 use windlass_common::plan::{Mode, Plan, ROUNDS_MAX, Sampler};
-use windlass_common::records::{COMPLETED, Evaluation, EvaluationPoint, Metrics, Summary, TrafficTotals};
+use windlass_common::records::{
+    COMPLETED, Evaluation, EvaluationPoint, Metrics, Summary, TimeSplit, TrafficTotals,
+};
 use windlass_report::{ClientContribution, Cost, LearningCurvePoint, RunResult, find_crossing, metric_label};
 
 use super::learning;
@@ -56,6 +58,13 @@ impl RunRecord {
             best_accuracy: self.best_accuracy(),
             staleness_mean: summary.staleness_mean.unwrap_or(f64::NAN),
             staleness_p95: summary.staleness_p95.map_or(f64::NAN, |staleness| staleness as f64),
+            software: self.history().script.software.iter().cloned().collect(),
+            time_split: summary.time_split.map(|split| match self.plan.cluster.workers {
+                // Its server is on the same node, and only takes the optimizer's steps.
+                1 => TimeSplit { compute_s: split.total_s(), ..TimeSplit::default() },
+                _ => split,
+            }),
+            is_bandwidth_bound: is_bandwidth_bound(&self.plan, summary),
             idle_share: summary.idle_share.iter().map(|idle| idle.unwrap_or(f64::NAN)).collect(),
             time_factors: summary.simulated.clone().unwrap_or_default().time_factors,
             pushes_late: summary.pushes_late,
@@ -286,6 +295,27 @@ impl RunRecord {
             None => (0..clients.count).map(contribution).collect(),
         }
     }
+}
+
+/// Whether smaller transfers would save most of the time on the network.
+fn is_bandwidth_bound(plan: &Plan, summary: &Summary) -> bool {
+    /// The latency of a real network is unknown. It is taken to dominate smaller exchanges, and the CPUs faster ones.
+    const BYTES_MIN: f64 = 1e5;
+    const BYTES_PER_S_MAX: f64 = 2.5e8;
+    let (Some(split), links) = (summary.time_split, plan.links()) else { return false };
+    let pushes = summary.pushes as f64;
+    let exchange_s = split.network_s * f64::from(plan.cluster.workers) / pushes;
+    let bytes = (summary.payload_bytes_up + summary.payload_bytes_down) as f64 / pushes;
+    let latency_s = links.link_latency.map_or(0.0, |round_trip| round_trip.0 as f64 / 1e6);
+    let has_slow_link = match links.link_rate.or(links.server_link_rate) {
+        Some(_) => true,
+        None => {
+            plan.topology.node_count() > Some(1)
+                && bytes >= BYTES_MIN
+                && bytes <= BYTES_PER_S_MAX * exchange_s
+        }
+    };
+    has_slow_link && latency_s < exchange_s / 2.0
 }
 
 fn total_traffic(summary: &Summary) -> TrafficTotals {

@@ -283,6 +283,7 @@ impl List {
             passes: _,
             compute_threads,
             evaluate_every,
+            evaluate_early: _,
             overlap,
             balance,
             interval,

@@ -1,4 +1,4 @@
-//! Trains the baselines of a comparison with its budget: one worker on the pooled data, and each client alone.
+//! Trains each client of a federated comparison alone, to show what it gains from the federation.
 
 use serde::{Deserialize, Serialize};
 use windlass_common::exit::Exit;
@@ -6,14 +6,14 @@ use windlass_common::ids::ClientId;
 use windlass_common::metric::Metric;
 use windlass_common::plan::{LocalWork, Plan};
 use windlass_common::records::Metrics;
-use windlass_process::{Failure, OrExit, Outcome, remark};
+use windlass_process::{OrExit, Outcome, remark};
+use windlass_report::Baseline;
 use windlass_report::format::compact_number;
-use windlass_report::{Baseline, Outcome as RunStatus};
 use windlass_runs::evaluation::dataset;
 use windlass_runs::evaluation::family::Family;
 use windlass_runs::evaluation::scorer::{Scorer, all_cores, in_parallel};
 use windlass_runs::record::RunRecord;
-use windlass_runs::reporting::{Row, Run};
+use windlass_runs::reporting::Row;
 use windlass_runs::run_dir;
 use windlass_worker::data::PartitionedDataset;
 use windlass_worker::emulation::Emulation;
@@ -33,24 +33,20 @@ struct Cached {
     baselines: Vec<Baseline>,
 }
 
-/// Adds the clients alone to the run on the pooled data, unless the output directory has their results.
+/// The results of the clients alone, if the comparison has a single worker and a federated mode, and is no sweep. They
+/// are trained unless the output directory has them.
 pub(super) async fn train(
     setup: &Setup,
-    mut pooled: Row,
+    rows: &[Row],
     interrupts: &mut Interrupts,
 ) -> Outcome<Vec<Baseline>> {
-    let record = match pooled.runs.remove(0) {
-        Run::Recorded(record) if record.status == RunStatus::Completed => record,
-        Run::Recorded(record) => {
-            let log = record.directory.join(run_dir::LOGS);
-            let message = format!("the run on the pooled data did not complete (see {})", log.display());
-            return Err(Failure::new(Exit::Run, message));
-        }
-        Run::NotStarted { status: RunStatus::Failed { reason }, .. } => {
-            return Err(Failure::new(Exit::Run, reason));
-        }
-        Run::NotStarted { .. } => return Err(Failure::new(Exit::Run, "the run did not start")),
+    let has_clients = setup.groups[0].conditions.modes().iter().any(|mode| mode.name.is_federated());
+    let applies = |record: &&RunRecord| {
+        let can_train = Family::of_plan(&record.plan).is_in_memory() && record.plan.clients.count > 1;
+        has_clients && setup.flags.vary.is_none() && !setup.is_script() && can_train
     };
+    let Some(pooled) = rows.iter().find(|row| row.is_baseline) else { return Ok(Vec::new()) };
+    let Some(record) = pooled.records().next().filter(applies) else { return Ok(Vec::new()) };
     let key = record.plan.to_text();
     let cached = std::fs::read_to_string(setup.out.join(CACHE_FILE))
         .ok()
@@ -58,15 +54,12 @@ pub(super) async fn train(
     if let Some(Cached { baselines, .. }) = cached.filter(|cached: &Cached| cached.key == key) {
         return Ok(baselines);
     }
-    let mut baselines = vec![of_pooled(&record, pooled.tuning.is_some())];
-    if Family::of_plan(&record.plan).is_in_memory() && record.plan.clients.count > 1 {
-        remark(&format!("baseline: {} clients alone", record.plan.clients.count));
-        let plan = record.plan;
-        // The learning rate that is best for all the data can be too high for a small part.
-        let has_own_lr = plan.optimizer.name() == "sgd" && pooled.tuning.is_none();
-        let lr = if has_own_lr { plan.schedule.rate } else { LocalWork::default().rate };
-        baselines.extend(interrupts.run_blocking(move || clients_alone(&plan, lr)).await?);
-    }
+    remark(&format!("baseline: {} clients alone", record.plan.clients.count));
+    let plan = record.plan.clone();
+    // The learning rate that is best for all the data can be too high for a small part.
+    let has_own_lr = plan.optimizer.name() == "sgd" && pooled.tuning.is_none();
+    let lr = if has_own_lr { plan.schedule.rate } else { LocalWork::default().rate };
+    let baselines = interrupts.run_blocking(move || clients_alone(&plan, lr)).await?.into();
     let cached = Cached { key, baselines };
     run_dir::write_whole(
         &setup.out,
@@ -76,32 +69,10 @@ pub(super) async fn train(
     Ok(cached.baselines)
 }
 
-fn of_pooled(record: &RunRecord, is_tuned: bool) -> Baseline {
-    let (plan, result) = (&record.plan, record.result(None, None));
-    let (accuracy, metric) = (Metric::default(), plan.ranking_metric());
-    let end = |metric| result.at_end.as_ref().map_or(f64::NAN, |end| end.value(metric));
-    let curve = |metric| {
-        let points = result.curve.iter().map(|point| (point.gradient_evaluations, point.value(metric)));
-        points.filter(|(_, value)| value.is_finite()).collect()
-    };
-    Baseline {
-        name: "pooled sequential SGD".into(),
-        accuracy: end(&accuracy),
-        curve: curve(&accuracy),
-        metric_value: end(&metric),
-        metric_curve: curve(&metric),
-        note: note("all data on one worker", plan, plan.optimizer.name(), plan.schedule.rate, is_tuned),
-    }
-}
-
-fn note(data: &str, plan: &Plan, optimizer: &str, lr: f64, is_tuned: bool) -> String {
-    let tuned = if is_tuned { "tuned" } else { "untuned" };
+fn note(data: &str, plan: &Plan, lr: f64) -> String {
     let (batch, epochs) = (plan.training.batch, compact_number(plan.training.passes));
     let plural = if epochs == "1" { "" } else { "s" };
-    format!(
-        "{data}, {optimizer}, batch size {batch}, {tuned} lr {lr}, {epochs} epoch{plural}, seed {}",
-        plan.seed
-    )
+    format!("{data}, sgd, batch size {batch}, untuned lr {lr}, {epochs} epoch{plural}, seed {}", plan.seed)
 }
 
 /// Each client trains with SGD for the plan's epochs on its own data, so together they use the budget.
@@ -121,10 +92,8 @@ fn clients_alone(plan: &Plan, lr: f64) -> Outcome<[Baseline; 2]> {
     let baseline = |name: &str, results: &[Metrics], data: &str| Baseline {
         name: name.into(),
         accuracy: mean(Metric::default(), results),
-        curve: Vec::new(),
         metric_value: mean(plan.ranking_metric(), results),
-        metric_curve: Vec::new(),
-        note: note(data, plan, "sgd", lr, false),
+        note: note(data, plan, lr),
     };
     let count = results.len();
     Ok([

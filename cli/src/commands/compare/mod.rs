@@ -1,5 +1,6 @@
 //! Implements `windlass compare`: it runs the modes under equal conditions, and reports their run directories.
 
+mod advice;
 mod baselines;
 mod conditions;
 mod countdown;
@@ -47,7 +48,9 @@ pub(super) async fn run(flags: CompareFlags, given: Given, cluster: Option<Arc<C
     }
     let (input, mut directories) = run_all(&setup, independence, interrupts).await?;
     directories.extend(measurement.filter(|_| setup.is_script()).map(|it| it.record.directory));
-    let comparison = interrupts.run_blocking(move || reporting::assemble(input)).await?;
+    let facts = Vec::from_iter(input.rows.iter().map(advice::Facts::of));
+    let mut comparison = interrupts.run_blocking(move || reporting::assemble(input)).await?;
+    comparison.next_step = advice::next_step(&setup, &comparison, &facts);
     crate::ui::report::write(&comparison, &setup.out)?;
     directories.iter().try_for_each(|directory| set_state(directory, State::Reported))?;
     if let Some(cluster) = cluster {
@@ -71,8 +74,7 @@ async fn run_all(
     let countdown = Countdown::new(rows::count(setup)?, tuning::expected_trials(setup), trial_length);
     let (mut runner, mut tuner) = (Runner::new(setup, countdown, independence, interrupts), Tuner::default());
     let planned = rows::plan(setup, tuner.tune(&mut runner).await?)?;
-    let mut rows = rows::run(planned, &mut runner).await?;
-    let pooled = rows.pop_if(|row| row.is_baseline && !setup.is_script());
+    let rows = rows::run(planned, &mut runner).await?;
     if let Some(failure) =
         runner.first_failure.filter(|_| rows.iter().flat_map(Row::records).next().is_none())
     {
@@ -91,13 +93,11 @@ async fn run_all(
         shared_files: runner.independence.shared_files,
         ..ReportInput::default()
     };
-    if let Some(pooled) = pooled {
-        match baselines::train(setup, pooled, interrupts).await {
-            Ok(baselines) => input.baselines = baselines,
-            Err(failure) if failure.exit == Exit::Interrupted => return Err(failure),
-            Err(failure) => input
-                .warnings
-                .push(format!("The baselines failed: {}. [failed-baselines]", failure.message())),
+    match baselines::train(setup, &input.rows, interrupts).await {
+        Ok(baselines) => input.baselines = baselines,
+        Err(failure) if failure.exit == Exit::Interrupted => return Err(failure),
+        Err(failure) => {
+            input.warnings.push(format!("The baselines failed: {}. [failed-baselines]", failure.message()));
         }
     }
     Ok((input, directories))

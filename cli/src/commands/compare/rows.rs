@@ -30,7 +30,11 @@ pub(super) fn plan(setup: &Setup, tuned: Vec<Option<Tuned>>) -> Outcome<Vec<Plan
         let (lr, mut tuning, mut trial) = match tuned.next().flatten() {
             Some(Tuned { lr, tuning, run, .. }) => (Some(lr), tuning, run),
             // The modes may have their learning rates only from `--set`.
-            None if candidate.is_baseline && setup.is_script() => (rows[0].lr, None, None),
+            None if candidate.is_baseline && setup.is_script() => (
+                rows.iter().find(|row| row.candidate.group == candidate.group).and_then(|row| row.lr),
+                None,
+                None,
+            ),
             None => (candidate.conditions.untuned_lr(candidate.mode)?, None, None),
         };
         let mut lrs = vec![lr];
@@ -42,7 +46,7 @@ pub(super) fn plan(setup: &Setup, tuned: Vec<Option<Tuned>>) -> Outcome<Vec<Plan
         for (index, lr) in lrs.into_iter().enumerate() {
             let row = Row {
                 name: candidate.name.clone(),
-                sweep_value: setup.groups[candidate.group].sweep_value.clone(),
+                sweep_value: candidate.sweep_value.clone(),
                 is_named: candidate.mode.row_name.is_some(),
                 has_own_lr: index > 0 || tuning.is_some(),
                 tuning: tuning.take(),
@@ -57,7 +61,7 @@ pub(super) fn plan(setup: &Setup, tuned: Vec<Option<Tuned>>) -> Outcome<Vec<Plan
 
 /// The number of runs besides the trials.
 pub(super) fn count(setup: &Setup) -> Outcome<usize> {
-    let runs: usize = plan(setup, Vec::new())?.iter().map(|row| setup.seeds_of(row.candidate).len()).sum();
+    let runs = plan(setup, Vec::new())?.len() * setup.seeds().len();
     Ok(runs - setup.candidates.iter().filter(|it| it.is_tuned && setup.is_script()).count())
 }
 
@@ -73,7 +77,7 @@ pub(super) async fn run(mut rows: Vec<PlannedRow<'_>>, runner: &mut Runner<'_>) 
     let mut order = Vec::from_iter(&mut rows);
     order.sort_by_key(|row| needs_rounds(row));
     for seed in setup.seeds() {
-        for planned in order.iter_mut().filter(|row| setup.seeds_of(row.candidate).contains(&seed)) {
+        for planned in &mut order {
             let (group, mut trial) = (planned.candidate.group, planned.trial.take());
             let mut experiment = setup.experiment(planned.candidate, planned.lr, seed)?;
             if let Some(rounds) = rounds.get(&group).filter(|_| needs_rounds(planned)) {

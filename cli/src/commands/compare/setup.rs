@@ -14,7 +14,7 @@ use windlass_report::Sweep;
 use windlass_runs::record::MetricChoice;
 use windlass_runs::reporting::SINGLE_WORKER;
 use windlass_runs::run_dir::script_files::Collection;
-use windlass_runs::run_dir::{self, BASELINES, RUNS, script_name};
+use windlass_runs::run_dir::{self, RUNS, script_name};
 
 use super::conditions::Conditions;
 use super::experiment::Experiment;
@@ -24,6 +24,8 @@ use crate::config::built_in_name;
 use crate::launcher::check_target_range;
 use crate::launcher::signals::Interrupts;
 
+/// The value of the single worker in a sweep over workers.
+const ONE: &str = "1";
 const LOCK_FILE: &str = ".lock";
 /// The directory of the run that measures the step time.
 const MEASUREMENT: &str = "step-time/run";
@@ -36,7 +38,7 @@ pub(super) struct Setup {
     pub(super) metric: Metric,
     /// One for each value of `--vary`, or else a single one.
     pub(super) groups: Vec<Group>,
-    /// The modes of each group, followed by the baseline.
+    /// The modes of each group, followed by its single worker. A sweep over workers has only one of those, at the end.
     pub(super) candidates: Vec<Candidate>,
     cluster: Option<Arc<Cluster>>,
 }
@@ -55,9 +57,16 @@ impl Group {
     pub(super) fn epochs(&self) -> f64 {
         self.conditions.budget.map_or(1.0, |budget| budget.examples as f64 / self.examples as f64)
     }
+
+    fn single_worker(&self) -> Conditions {
+        match self.conditions.workload.script() {
+            Some(_) => self.conditions.single_worker(),
+            None => self.conditions.pooled(self.clients),
+        }
+    }
 }
 
-/// A mode or the baseline in one group, which still needs a learning rate and a seed.
+/// A mode or the single worker in one group, which still needs a learning rate and a seed.
 pub(super) struct Candidate {
     pub(super) name: String,
     /// The index of its group.
@@ -66,7 +75,8 @@ pub(super) struct Candidate {
     pub(super) mode: ModeSpec,
     pub(super) is_tuned: bool,
     pub(super) is_baseline: bool,
-    /// The flag of `--vary`, and its value.
+    pub(super) sweep_value: Option<String>,
+    /// The flag of `--vary` and its value, unless the same runs serve for all values.
     varied: Option<(Flag, String)>,
 }
 
@@ -82,20 +92,13 @@ impl Candidate {
 
     /// The directory of one run, within that of the comparison.
     fn directory(&self, lr: Option<f64>, seed: u64) -> PathBuf {
-        let (parent, name) = match self.conditions.workload.script() {
-            Some(_) if self.is_baseline => (RUNS, "alone"),
-            None if self.is_baseline => (BASELINES, "pooled"),
-            _ => (RUNS, self.name.as_str()),
-        };
-        let lr =
-            lr.filter(|_| !self.is_baseline || self.is_tuned).map(|lr| format!("-{lr}")).unwrap_or_default();
-        // If the sweep does not affect the mode, its runs serve for all values.
-        let varied = self
-            .varied
-            .as_ref()
-            .filter(|&&(flag, _)| flag == Flag::Rounds || self.conditions.inherits(self.mode, flag));
-        let varied = varied.map(|(flag, value)| format!("-{flag}-{value}")).unwrap_or_default();
-        PathBuf::from(parent).join(file_name(&format!("{name}{lr}-{seed}{varied}")))
+        let name = if self.is_baseline { "alone" } else { &self.name };
+        let lr = lr
+            .filter(|_| !self.is_baseline || self.is_tuned || self.conditions.workload.script().is_none())
+            .map(|lr| format!("-{lr}"))
+            .unwrap_or_default();
+        let varied = self.varied.as_ref().map(|(flag, value)| format!("-{flag}-{value}")).unwrap_or_default();
+        PathBuf::from(RUNS).join(file_name(&format!("{name}{lr}-{seed}{varied}")))
     }
 }
 
@@ -108,11 +111,17 @@ impl Setup {
                 .with_hint("rank finished runs by another metric with `windlass report --metric`"));
         }
         let varied = match &flags.vary {
-            Some(vary) => Vec::from_iter(
-                vary.values.iter().map(|(text, value)| Some((text.clone(), (vary.flag, value)))),
-            ),
+            Some(vary) => {
+                let values =
+                    vary.values.iter().filter(|(text, _)| text != ONE || !sweeps_from_one_worker(&flags));
+                Vec::from_iter(values.map(|(text, value)| Some((text.clone(), (vary.flag, value)))))
+            }
             None => vec![None],
         };
+        if varied.is_empty() {
+            return Err(Failure::usage("`--vary workers=1` leaves nothing to compare")
+                .with_hint("add more values, as in workers=1,2,4"));
+        }
         let mut groups = Vec::new();
         for (sweep_value, varied) in varied.into_iter().map(Option::unzip) {
             let conditions = Conditions::new(&flags, given, varied)?;
@@ -207,20 +216,16 @@ impl Setup {
     }
 
     pub(super) fn sweep(&self) -> Option<Sweep> {
-        self.flags.vary.as_ref().map(|vary| Sweep {
-            flag: vary.flag.to_string(),
-            values: vary.values.iter().map(|(text, _)| text.clone()).collect(),
-        })
+        let vary = self.flags.vary.as_ref()?;
+        let mut values = Vec::from_iter(vary.values.iter().map(|(text, _)| text.clone()));
+        let unlisted =
+            self.candidates.iter().filter_map(|it| it.sweep_value.clone()).find(|it| !values.contains(it));
+        values.splice(..0, unlisted);
+        Some(Sweep { flag: vary.flag.to_string(), values })
     }
 
     pub(super) fn is_script(&self) -> bool {
         self.groups[0].conditions.workload.script().is_some()
-    }
-
-    /// The baseline of a built-in model is not a row, and has only the first seed.
-    pub(super) fn seeds_of(&self, candidate: &Candidate) -> Vec<u64> {
-        let seeds = self.seeds();
-        if candidate.is_baseline && !self.is_script() { seeds[..1].to_vec() } else { seeds }
     }
 
     /// The length of a trial, in the unit of [`Group::epochs`].
@@ -279,31 +284,45 @@ impl Setup {
     }
 }
 
+/// Whether this sweeps the workers, and a single worker can train on all the data. A script in federated modes may have
+/// only clients.
+fn sweeps_from_one_worker(flags: &CompareFlags) -> bool {
+    flags.vary.as_ref().is_some_and(|vary| vary.flag == Flag::Workers)
+        && (flags.training.command.is_empty() || flags.modes.iter().any(|mode| !mode.name.is_federated()))
+}
+
 fn candidates(flags: &CompareFlags, groups: &[Group]) -> Vec<Candidate> {
-    let mut all = Vec::new();
-    for (group, Group { conditions, sweep_value, .. }) in groups.iter().enumerate() {
-        all.extend(conditions.modes().iter().map(|&mode| Candidate {
-            name: mode.to_string(),
-            group,
-            conditions: conditions.clone(),
-            mode,
-            is_tuned: conditions.is_tuned(mode),
-            is_baseline: false,
-            varied: flags.vary.as_ref().map(|vary| vary.flag).zip(sweep_value.clone()),
-        }));
-    }
-    let Group { conditions, clients, .. } = &groups[0];
-    let is_data_parallel = conditions.modes().iter().any(|mode| !mode.name.is_federated());
-    let (name, conditions) = match conditions.workload.script() {
-        _ if flags.no_baselines || flags.vary.is_some() => return all,
-        None => ("one worker on the pooled data", conditions.pooled(*clients)),
-        Some(_) if is_data_parallel && flags.training.cluster.workers > 1 => {
-            (SINGLE_WORKER, conditions.single_worker())
-        }
-        Some(_) => return all,
+    let (mut all, swept) = (Vec::new(), flags.vary.as_ref().map(|vary| vary.flag));
+    let alone = Vec::from_iter(groups.iter().map(Group::single_worker));
+    let candidate = |group: usize, conditions: &Conditions, mode: ModeSpec| {
+        let sweep_value = groups[group].sweep_value.clone();
+        let varied = swept.filter(|&flag| flag == Flag::Rounds || conditions.inherits(mode, flag));
+        let (name, conditions, varied) =
+            (mode.to_string(), conditions.clone(), varied.zip(sweep_value.clone()));
+        let is_tuned = conditions.is_tuned(mode);
+        Candidate { name, group, conditions, mode, is_tuned, is_baseline: false, sweep_value, varied }
     };
-    let (name, mode, is_tuned) = (name.to_owned(), ModeSpec::SYNC, all.iter().any(|it| it.is_tuned));
-    all.push(Candidate { name, group: 0, conditions, mode, is_tuned, is_baseline: true, varied: None });
+    let single_worker = |group: usize| {
+        let (conditions, mut it) =
+            (&groups[group].conditions, candidate(group, &alone[group], ModeSpec::SYNC));
+        it.varied.take_if(|(flag, _)| alone.iter().all(|other| other.agrees_on(&alone[group], *flag)));
+        let is_tuned = conditions.modes().iter().any(|&mode| conditions.is_tuned(mode));
+        Candidate { name: SINGLE_WORKER.to_owned(), is_tuned, is_baseline: true, ..it }
+    };
+    for (index, Group { conditions, .. }) in groups.iter().enumerate() {
+        all.extend(conditions.modes().iter().map(|&mode| candidate(index, conditions, mode)));
+        let has_any =
+            |is_federated| conditions.modes().iter().any(|mode| mode.name.is_federated() == is_federated);
+        let differs = has_any(false) && flags.training.cluster.workers > 1
+            || has_any(true) && conditions.workload.script().is_none();
+        if differs && !flags.no_baselines && swept != Some(Flag::Workers) {
+            all.push(single_worker(index));
+        }
+    }
+    let lists_one = flags.vary.iter().flat_map(|vary| &vary.values).any(|(text, _)| text == ONE);
+    if sweeps_from_one_worker(flags) && (lists_one || !flags.no_baselines) {
+        all.push(Candidate { sweep_value: Some(ONE.to_owned()), varied: None, ..single_worker(0) });
+    }
     all
 }
 

@@ -68,17 +68,17 @@ pub(super) fn next_evaluation_point(
     now: &Status,
     has_rolled_back: bool,
 ) -> u64 {
-    let every = plan.training.evaluate_every.max(1);
-    if every > plan.goal().total() || !plan.has_snapshots() {
+    let point = |position| plan.training.evaluation_point(position);
+    if plan.training.evaluate_every > plan.goal().total() || !plan.has_snapshots() {
         return 1;
     }
     if has_rolled_back {
         // Shards offer the restored parameters as the last point that these have passed.
-        return plan.goal().position(Step(now.rounds), now.examples) / every;
+        return point(plan.goal().position(Step(now.rounds), now.examples));
     }
     let position =
         |last: &Evaluation| plan.goal().position(Step(last.step.unwrap_or(0)), Examples(last.examples));
-    evaluations.last().map_or(0, |last| position(last) / every + 1)
+    evaluations.last().map_or(0, |last| point(position(last)) + 1)
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use windlass_common::embedding::Tables;
-use windlass_common::plan::Plan;
+use windlass_common::plan::{Plan, Training};
 
 use super::{SNAPSHOT_BUDGET_BYTES, WAITING_NOTICE_INTERVAL_S};
 use crate::shard::event::{Effect, Reply};
@@ -23,12 +23,11 @@ pub const SNAPSHOTS_MAX: u64 = 256;
 /// The maximum number of observers that may wait for an evaluation point at the same time.
 pub const SNAPSHOT_WAITERS_MAX: usize = 64;
 
-/// The parameter snapshots at recent evaluation points. Point n is the first version whose position, in
-/// examples or rounds, is at least n times `interval`.
+/// The parameter snapshots at recent evaluation points. A point's snapshot is the first version whose
+/// position, in examples or rounds, has reached [that of the point](Training::evaluation_position).
 #[derive(Debug)]
 pub(crate) struct EvaluationSnapshots {
-    /// The number of examples or rounds between evaluation points.
-    interval: u64,
+    training: Training,
     capacity: usize,
     /// The first evaluation point for which a snapshot is taken.
     first_point: u64,
@@ -61,10 +60,10 @@ impl EvaluationSnapshots {
     /// Creates an empty set with room for `capacity` snapshots, clamped to the range from `SNAPSHOTS_MIN` to
     /// `SNAPSHOTS_MAX`.
     pub(crate) fn new(plan: &Plan, capacity: u64) -> Self {
-        let (interval, first_point) = (plan.training.evaluate_every, u64::from(!plan.has_snapshots()));
+        let first_point = u64::from(!plan.has_snapshots());
         let capacity = capacity.clamp(SNAPSHOTS_MIN, SNAPSHOTS_MAX) as usize;
         Self {
-            interval,
+            training: plan.training,
             capacity,
             first_point,
             retained: VecDeque::new(),
@@ -85,7 +84,7 @@ impl EvaluationSnapshots {
         self.retained.clear();
         self.tables.clear();
         self.pinned.clear();
-        self.next_point = (position / self.interval).max(self.first_point);
+        self.next_point = self.training.evaluation_point(position).max(self.first_point);
     }
 
     /// The number of retained snapshots.
@@ -112,7 +111,7 @@ impl EvaluationSnapshots {
 
     /// Whether the next evaluation point has been reached.
     pub(crate) fn is_due(&self, position: u64) -> bool {
-        !self.has_ended && position / self.interval >= self.next_point
+        !self.has_ended && self.training.evaluation_point(position) >= self.next_point
     }
 
     /// Retains a snapshot for the evaluation point that `position` has reached.
@@ -123,7 +122,7 @@ impl EvaluationSnapshots {
         tables: &Tables,
         out: &mut Vec<Effect>,
     ) {
-        let point = position / self.interval;
+        let point = self.training.evaluation_point(position);
         if let Some(bytes_max) = self.table_bytes_max {
             self.capacity =
                 self.capacity.min((bytes_max / tables.bytes().max(1)).max(SNAPSHOTS_MIN) as usize);

@@ -175,6 +175,7 @@ fn random_plan(seed: u64, rng: &mut Rng, workers: u32) -> Plan {
             compute_threads: 1,
             evaluate_every: 5 + rng.below(40),
             overlap: true,
+            evaluate_early: false,
             balance: false,
             process_group: None,
             interval: None,

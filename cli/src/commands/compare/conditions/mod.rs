@@ -27,7 +27,7 @@ const ROUNDING_MAX: f64 = 1.25;
 /// The flags that a baseline takes besides the shared ones, and those that it takes unless all modes are federated.
 #[rustfmt::skip]
 const BASELINE: &[Flag] = &[
-    Flag::BatchSize, Flag::ComputeThreads, Flag::JoinTimeout, Flag::RejoinTimeout, Flag::Lease, Flag::StallTimeout,
+    Flag::BatchSize, Flag::StepTime, Flag::ComputeThreads, Flag::JoinTimeout, Flag::RejoinTimeout, Flag::Lease, Flag::StallTimeout,
 ];
 #[rustfmt::skip]
 const BASELINE_OPTIMIZER: &[Flag] = &[
@@ -133,6 +133,11 @@ impl Conditions {
         self.applies(mode, flag, &self.shared) && !is_own(flag) && !is_replaced
     }
 
+    /// Whether these conditions and `other` give all their modes the same value of a flag.
+    pub(crate) fn agrees_on(&self, other: &Self, flag: Flag) -> bool {
+        self.shared.text(flag) == other.shared.text(flag) && self.budget == other.budget
+    }
+
     /// Whether the script takes its learning rate from `--lr`.
     pub(crate) fn has_lr_placeholder(&self) -> bool {
         placeholders::has(self.workload.script().unwrap_or_default(), placeholders::LR)
@@ -196,14 +201,13 @@ impl Conditions {
         self.config(mode, self.untuned_lr(mode)?)
     }
 
-    /// The conditions of one worker that trains a built-in model on the pooled data of `clients` clients, without
-    /// emulation or compression.
+    /// The conditions of one worker that trains a built-in model on the pooled data of `clients` clients. Its
+    /// steps are emulated like those of the modes.
     pub(crate) fn pooled(&self, clients: u32) -> Self {
         let is_federated = self.modes.iter().all(|mode| mode.name.is_federated());
         let optimizer = if is_federated { &[] } else { BASELINE_OPTIMIZER };
-        let mut shared = self.shared.filter(|flag| {
-            [SHARED, BASELINE, optimizer, &[Flag::Lr]].concat().contains(&flag) && flag != Flag::Simulate
-        });
+        let mut shared =
+            self.shared.filter(|flag| [SHARED, BASELINE, optimizer, &[Flag::Lr]].concat().contains(&flag));
         if is_federated && self.shared.has(Flag::LocalLr) {
             set_lr(&mut shared, self.shared.values.federated.local_lr);
         }

@@ -119,6 +119,10 @@ impl Record {
                     if stored.format < 13 {
                         stored.data.schema.missing.clone_from(&plan.data.schema.missing);
                     }
+                    // A run with fewer evaluations has trained the same model.
+                    if stored.format < 17 {
+                        stored.training.evaluate_early = plan.training.evaluate_early;
+                    }
                     Plan { name: plan.name.clone(), format: plan.format, ..stored }.to_text()
                         == plan.to_text()
                 }),

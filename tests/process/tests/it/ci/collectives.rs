@@ -65,6 +65,7 @@ fn plan(servers: u32, shards_per_server: u32, workers: u32) -> Plan {
             compute_threads: 1,
             evaluate_every: 1 << 40,
             overlap: true,
+            evaluate_early: false,
             balance: false,
             process_group: None,
             interval: None,
