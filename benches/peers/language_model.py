@@ -20,8 +20,8 @@ sys.path.insert(0, str(ROOT / "tests/python"))
 from machines import HAS_TOOLS, Network  # noqa: E402
 from workspace import Workspace  # noqa: E402
 
-COMPARE = "compare --modes sync,async,fedavg --metric loss --metric-pattern 'val loss (\\S+)' --out report"
-COMPARE += " --set async:staleness-scaling=none"
+COMPARE = "compare --modes sync,async,fedavg,fedavg-5=fedavg --set fedavg-5:sync-every=5"
+COMPARE += " --metric loss --metric-pattern 'val loss (\\S+)' --out report"
 SCRIPT = "python -m windlass train.py --lr {lr} --seed {seed}"
 
 

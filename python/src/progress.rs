@@ -9,6 +9,7 @@ use windlass_common::records::{InitialModel, Milestone};
 use windlass_common::wire::CallWork;
 
 use crate::client::Client;
+use crate::statistics::Joined;
 
 /// The modules whose versions a report lists, if the script has imported them.
 const FRAMEWORKS: [&str; 8] =
@@ -104,6 +105,11 @@ impl Client {
         let model = model.map(|(shapes, weights)| InitialModel::new(&shapes, weights));
         let software = software(py)?;
         self.call(py, |joined| joined.client.reach(Milestone::Ready { model, software }))
+    }
+
+    /// Omits the time so far from this worker's statistics, as a comparison does from the run's time.
+    fn exclude_setup(&self) {
+        self.inner.lock().iter_mut().for_each(Joined::exclude_setup);
     }
 
     /// Records the result of a trainer's validation.

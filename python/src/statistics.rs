@@ -159,6 +159,15 @@ impl Joined {
         self.group_transfers += waited - held;
     }
 
+    /// Starts the clock again, unless a step has been taken.
+    pub(crate) fn exclude_setup(&mut self) {
+        if self.steps == 0 {
+            self.began = Some(Instant::now());
+            (self.waited, self.group_transfers, self.waited_for_peers) = Default::default();
+            self.client.watch().take_group_hold();
+        }
+    }
+
     /// Starts a further training. The time since the end of the last one does not count.
     pub(crate) fn resume(&mut self, pace: &Mutex<Pace>) {
         let now = Instant::now();

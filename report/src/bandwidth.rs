@@ -3,7 +3,8 @@
 use windlass_common::plan::LinkRate;
 
 use crate::data::RunResult;
-use crate::ranking::COST_MARGIN;
+use crate::format::join_list;
+use crate::ranking::cheapest;
 use crate::series::Series;
 
 /// The link rates that are tried between two that the runs have a factor for.
@@ -27,38 +28,30 @@ pub(crate) fn describe_winners(all: &[Series]) -> Option<String> {
             .map(move |step| from * ratio.powf(f64::from(step) / f64::from(STEPS_BETWEEN_RATES)))
     };
     let rates = Vec::from_iter(rates.windows(2).flat_map(between).chain(rates.last().copied()));
-    let mean_seconds = |row: &&Series| {
-        let total = |&rate: &f64| row.runs().iter().map(|run| seconds_at(run, rate)).sum::<Option<f64>>();
-        rates.iter().map(|rate| Some(total(rate)? / row.runs().len() as f64)).collect()
+    let fastest_at = |&rate: &f64| {
+        let seconds = |row: &&Series| {
+            row.mean(
+                row.runs().iter().map(|run| seconds_at(run, rate)).collect::<Option<Vec<_>>>()?.into_iter(),
+            )
+        };
+        Some((rate, cheapest(rows.iter().map(seconds).collect::<Option<_>>()?)))
     };
-    let seconds: Vec<Vec<f64>> = rows.iter().map(mean_seconds).collect::<Option<_>>()?;
-    let winners =
-        Vec::from_iter(winners(&seconds)?.into_iter().map(|(row, from)| (&rows[row].label, rates[from])));
-    let ((first, lowest), later) = winners.split_first()?;
-    let (lowest, highest) = (format_rate(*lowest), format_rate(*rates.last()?));
-    let Some(&(_, first_change)) = later.first() else {
+    let leaders: Vec<(f64, Vec<usize>)> = rates.iter().map(fastest_at).collect::<Option<_>>()?;
+    let range = |part: &[(f64, Vec<usize>)]| {
+        format!("from {} to {}", format_rate(part[0].0), format_rate(part[part.len() - 1].0))
+    };
+    let wins = Vec::from_iter(leaders.chunk_by(|a, b| a.1 == b.1).filter(|part| part[0].1.len() == 1));
+    let winner = wins.first()?[0].1[0];
+    if leaders.iter().all(|(_, fastest)| fastest.contains(&winner)) {
         return Some(format!(
-            "At every link rate from {lowest} to {highest}, {first} would be the fastest or tie."
+            "At every link rate {}, {} would be the fastest or tie.",
+            range(&leaders),
+            rows[winner].label
         ));
-    };
-    let mut ranges = vec![format!("{first} from {lowest} to {}", format_rate(first_change))];
-    let ends = later.iter().skip(1).map(|&(_, rate)| format_rate(rate)).chain([highest]);
-    ranges.extend(later.iter().zip(ends).map(|((row, _), end)| format!("{row} up to {end}")));
-    Some(format!("By link rate, the fastest would be {}.", ranges.join(", then ")))
-}
-
-/// Each winning row, with the column from which it wins. A row that would only tie with the winner does not replace it.
-fn winners(seconds: &[Vec<f64>]) -> Option<Vec<(usize, usize)>> {
-    let fastest = |at: usize| (0..seconds.len()).min_by(|&a, &b| seconds[a][at].total_cmp(&seconds[b][at]));
-    let mut winners = vec![(fastest(0)?, 0)];
-    for at in 1..seconds[0].len() {
-        let (&(winner, since), rival) = (winners.last()?, fastest(at)?);
-        if seconds[winner][at] > seconds[rival][at] * (1.0 + COST_MARGIN) {
-            let leads = (since + 1..=at).rev().take_while(|&at| seconds[rival][at] < seconds[winner][at]);
-            winners.push((rival, leads.last()?));
-        }
     }
-    Some(winners)
+    let ranges =
+        Vec::from_iter(wins.iter().map(|part| format!("{} {}", rows[part[0].1[0]].label, range(part))));
+    Some(format!("By link rate, the fastest would be {}, with ties at the other rates.", join_list(&ranges)))
 }
 
 /// The time to the target at this link rate. Transfers take a time that is linear in its inverse.
@@ -77,12 +70,27 @@ fn format_rate(rate: f64) -> LinkRate {
 
 #[cfg(test)]
 mod tests {
-    use super::winners;
+    use super::*;
+    use crate::sample;
+    use crate::series::series;
+
+    /// The first row takes 10 s at any link rate. The second takes 5 s at 1 Gbit/s, and 104.9 s at 1 Mbit/s.
+    fn sentence(jitters: &[f64]) -> Option<String> {
+        let mut comparison = sample::comparison(2, jitters.len() as u64);
+        for (mode, (seconds, factor)) in comparison.modes.iter_mut().zip([(10.0, 1.0), (5.0, 20.98)]) {
+            for (run, jitter) in mode.runs.iter_mut().zip(jitters) {
+                run.at_target.as_mut().unwrap().seconds = seconds * jitter;
+                run.time_factors = vec![(1_000_000, factor), (1_000_000_000, 1.0)];
+            }
+        }
+        describe_winners(&series(&comparison))
+    }
 
     #[test]
-    fn the_winner_changes_where_a_rival_passes_it_that_later_does_more_than_tie() {
-        let steady = vec![10.0; 4];
-        assert_eq!(winners(&[steady.clone(), vec![11.0, 9.5, 10.5, 9.5]]).unwrap(), [(0, 0)]);
-        assert_eq!(winners(&[steady, vec![12.0, 11.0, 9.5, 5.0]]).unwrap(), [(0, 0), (1, 2)]);
+    fn a_row_wins_only_at_the_link_rates_at_which_it_does_not_tie() {
+        let expected = "By link rate, the fastest would be sync from 1mbit to 13mbit and sync:backup=1 from 25mbit to 1gbit, \
+                        with ties at the other rates.";
+        assert_eq!(sentence(&[1.0]).unwrap(), expected);
+        assert_eq!(sentence(&[0.5, 1.5]), None);
     }
 }

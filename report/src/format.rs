@@ -37,7 +37,7 @@ pub(crate) fn format_mean(unit: Unit, mean: Option<Mean>) -> String {
         }
         Unit::Loss | Unit::Metric => 4,
         // With an interval, a size gets three significant digits, so that a small spread is not rounded to 0.
-        Unit::Bytes if half_width.is_none() => usize::from(divisor > 1.0),
+        Unit::Bytes if half_width.is_none() || value == 0.0 => usize::from(divisor > 1.0),
         _ if value.abs() >= 99.95 => 0,
         _ if value.abs() >= 9.995 => 1,
         _ => 2,

@@ -81,6 +81,14 @@ impl<'a> Leaders<'a> {
     }
 }
 
+/// The indices of the costs that no other beats, in ascending order.
+pub(crate) fn cheapest(costs: Vec<Mean>) -> Vec<usize> {
+    let leaders = unbeaten(costs.into_iter().map(Entry::of_cost).enumerate().collect());
+    let mut indices = Vec::from_iter(leaders.into_iter().map(|(index, _)| index));
+    indices.sort_unstable();
+    indices
+}
+
 /// A row's result. Lower is better.
 #[derive(Clone, Copy)]
 struct Entry {

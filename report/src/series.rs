@@ -204,7 +204,7 @@ impl<'a> Series<'a> {
     }
 
     /// Copies of one run have no confidence interval.
-    fn mean(&self, values: impl Iterator<Item = f64>) -> Option<Mean> {
+    pub(crate) fn mean(&self, values: impl Iterator<Item = f64>) -> Option<Mean> {
         mean(values)
             .map(|mean| Mean { half_width: mean.half_width.filter(|_| !self.repeats_one_run()), ..mean })
     }

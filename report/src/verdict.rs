@@ -131,7 +131,9 @@ impl<'a> Contest<'a> {
             return format!("{advice}: it reaches {goal} in {}{tie}", time(alone));
         }
         if leaders.rows.len() > 1 {
-            return format!("{} tie in reaching {goal}", self.with_times(&leaders.rows));
+            let is_close = leaders.rows.iter().all(|row| is_as_fast(&row));
+            let reason = if is_close { "" } else { ", because their confidence intervals overlap" };
+            return format!("{} tie in reaching {goal}{reason}", self.with_times(&leaders.rows));
         }
         let alone = self.options.iter().find(|row| row.mode.is_baseline && row.always_reached_target());
         let speedup = alone.filter(|_| !first.has_upper_bound()).map(|alone| seconds(alone) / seconds(first));

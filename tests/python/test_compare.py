@@ -103,7 +103,7 @@ def test_a_federated_script_has_the_same_budget_in_every_mode(workspace):
 @pytest.mark.parametrize(
     ("arguments", "names"),
     [
-        ("--modes async --no-baselines", ["2nn-iid", "2nn-shards-2"]),
+        ("--modes async,fedavg --local-steps 1 --no-baselines", ["quick"]),
         pytest.param(
             "--long --modes fedavg --local-steps 1 --seeds 1",
             ["links", "non-iid", "stragglers", "workers"],
@@ -135,12 +135,12 @@ def test_the_comparison_script_runs_with_smaller_settings(workspace, arguments, 
         pytest.param("--vary partition=iid,dirichlet:0.5,shards:2", marks=pytest.mark.slow),
     ],
 )
-def test_the_first_screen_has_the_conclusion_and_the_main_figure(workspace, flags):
+def test_the_first_screen_has_the_verdict_and_the_main_figure(workspace, flags):
     compare(workspace, f"--modes sync,fedavg --clients 10 --epochs 2 --target 0.7 --no-baselines {flags}")
     page = open_browser(workspace)
     page.set_viewport_size({"width": 1280, "height": 720})
     page.goto((workspace.path / "out/report.html").as_uri())
-    for part in ".summary .findings", ".summary figure > svg.wide":
+    for part in ".summary .verdict", ".summary figure > svg.wide":
         box = page.locator(part).bounding_box()
         assert box["height"] > 0 and box["y"] + box["height"] <= 720, part
     assert not any(

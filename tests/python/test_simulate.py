@@ -1,6 +1,7 @@
 """With `--simulate`, the training is real, but the clock and the order of arrival are computed."""
 
 import csv
+import re
 import sys
 
 import pytest
@@ -189,8 +190,9 @@ def test_the_winner_changes_at_the_bandwidth_that_the_report_gives(workspace):
         modes = workspace.json(f"{mbit:.0f}/report.json")["modes"]
         return output, min(modes, key=lambda mode: mode["runs"][0]["at_target"]["seconds"])["name"]
 
-    mbit = float(compare(1000)[0].split("the fastest would be fedavg from 1mbit to ")[1].split("mbit")[0])
-    assert [compare(mbit * factor)[1] for factor in (0.8, 1.25)] == ["fedavg", "sync"]
+    pattern = r"the fastest would be fedavg from 1mbit to (\S+)mbit and sync from (\S+)mbit"
+    rates = re.search(pattern, compare(1000)[0]).groups()
+    assert [compare(float(mbit))[1] for mbit in rates] == ["fedavg", "sync"]
 
 
 def test_simulated_and_measured_runs_are_not_ranked_together(workspace):

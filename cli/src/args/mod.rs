@@ -63,6 +63,8 @@ pub(crate) enum Command {
     /// command resumes the run. Exit code 7 means that the run failed and would fail the same way again.
     Join(Box<JoinFlags>),
     /// Train in several modes and write a comparison report
+    // A flag of the suggested next step may be in the command already.
+    #[command(args_override_self = true)]
     Compare(Box<CompareFlags>),
     /// Write a comparison report from existing runs
     ///

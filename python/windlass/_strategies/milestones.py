@@ -50,6 +50,8 @@ class Milestones:
         if link.is_compared and may_wait and not link.restarts:
             # Otherwise this worker would train before the clock starts.
             CoordinatorStore(self._connection).wait_for_all("ready for the first step")
+        if link.is_compared:
+            self._connection.client.exclude_setup()
 
     def finished(self, steps: int, has_overlapped: bool) -> None:
         """Call this once the replica has the final parameters."""

@@ -53,7 +53,7 @@ fn bar_groups<'a>(
 
 /// Draws each worker's idle fraction, if the workers of any row differ in it.
 pub(crate) fn idle_figure(all: &[Series]) -> Option<Figure> {
-    const DIFFERENCE_MIN_PERCENT: f64 = 10.0;
+    const DIFFERENCE_MIN_PERCENT: f64 = 20.0;
     let (mut groups, note) = bar_groups(all, idle_bars)?;
     groups.retain(|group| group.bars.len() > 1);
     let mut extents = groups.iter().map(|group| extent(group.bars.iter().map(|bar| bar.value)));
@@ -63,7 +63,7 @@ pub(crate) fn idle_figure(all: &[Series]) -> Option<Figure> {
     let draw = |canvas: &Canvas| draw_groups(canvas, &groups, "idle time (%)", 100.0);
     Some(Figure::new(
         "Idle time per worker",
-        legend(&groups, &[("fill", "one worker")]),
+        legend(&groups, &[("fill", "a worker")]),
         format!("{caption}{note}"),
         draw,
     ))
@@ -87,9 +87,11 @@ fn idle_bars(row: &Series) -> Vec<Bar> {
     (0..count).map(worker_bar).collect()
 }
 
-/// Draws the staleness of applied pushes, if any run completed.
+/// Draws the staleness of applied pushes, if several rows have any.
 pub(crate) fn staleness_figure(all: &[Series]) -> Option<Figure> {
-    let (groups, note) = bar_groups(all, |row| Vec::from_iter(staleness_bar(row)))?;
+    let (mut groups, note) = bar_groups(all, |row| Vec::from_iter(staleness_bar(row)))?;
+    groups.retain(|group| group.bars[0].value > 0.0);
+    groups.get(1)?;
     let high = groups.iter().flat_map(|group| &group.bars).map(Bar::end).fold(1.0, f64::max);
     let caption = "Staleness is the number of model updates between the parameters that a gradient was computed on and \
                    the parameters that it was applied to. The first number is the mean, and the second is the 95th \

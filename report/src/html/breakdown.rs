@@ -72,6 +72,9 @@ fn draw(canvas: &Canvas, rows: &[Breakdown]) -> Drawing {
             if value.is_some() {
                 body += &line("target", (left + unit_px, y), (left + unit_px, y + BAR_PX));
             }
+            if value.is_some() && (x..x + NUMBER_PX / 1.5).contains(&(left + unit_px)) {
+                x = left + unit_px;
+            }
             let number = value.map_or("–".to_owned(), ratio);
             body += &text(x + 4.0, y + BAR_PX - 3.5, TextAnchor::Start, "halo", &number);
         }

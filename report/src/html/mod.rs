@@ -23,7 +23,7 @@ use windlass_common::metric::{LOG_LOSS, LOSS, Metric};
 use crate::data::{Comparison, Sweep};
 use crate::narrative::{conditions, findings, setup_facts};
 use crate::overview::overview;
-use crate::series::{Series, has_staleness, series};
+use crate::series::{Series, series};
 use crate::sweep::split_by_sweep_value;
 use crate::table::{Align, Table};
 use crate::tables::tables;
@@ -189,7 +189,7 @@ fn draw_figures(comparison: &Comparison, all: &[Series]) -> Vec<Figure> {
         tuning::figure(all),
         (!is_by_loss).then(loss_curve).flatten(),
         bars::idle_figure(all),
-        has_staleness(all).then(|| bars::staleness_figure(all)).flatten(),
+        bars::staleness_figure(all),
         clients::accuracy_figure(all),
         clients::contributions_figure(all),
         is_skewed

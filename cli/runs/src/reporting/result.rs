@@ -59,11 +59,7 @@ impl RunRecord {
             staleness_mean: summary.staleness_mean.unwrap_or(f64::NAN),
             staleness_p95: summary.staleness_p95.map_or(f64::NAN, |staleness| staleness as f64),
             software: self.history().script.software.iter().cloned().collect(),
-            time_split: summary.time_split.map(|split| match self.plan.cluster.workers {
-                // Its server is on the same node, and only takes the optimizer's steps.
-                1 => TimeSplit { compute_s: split.total_s(), ..TimeSplit::default() },
-                _ => split,
-            }),
+            time_split: self.time_split(summary),
             is_bandwidth_bound: is_bandwidth_bound(&self.plan, summary),
             idle_share: summary.idle_share.iter().map(|idle| idle.unwrap_or(f64::NAN)).collect(),
             time_factors: summary.simulated.clone().unwrap_or_default().time_factors,
@@ -97,6 +93,15 @@ impl RunRecord {
             }
             Err(reason) => self.not_evaluated = Some(reason),
         }
+    }
+
+    fn time_split(&self, summary: &Summary) -> Option<TimeSplit> {
+        let mut split = summary.time_split?;
+        // The workers' clocks stop at the last step, but a script's validation after it is a part of the run.
+        split.compute_s += self.seconds() - self.seconds_at(summary.last_step_us);
+        // The server of a single worker is on the same node, and only takes the optimizer's steps.
+        let is_single = self.plan.cluster.workers == 1;
+        Some(if is_single { TimeSplit { compute_s: split.total_s(), ..TimeSplit::default() } } else { split })
     }
 
     fn rounds_missing(&self) -> u64 {

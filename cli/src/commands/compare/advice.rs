@@ -136,15 +136,26 @@ impl Subject<'_> {
 
     /// Returns `None` if the comparison already tries this flag for the row's mode.
     fn set(&self, flag: Flag, value: impl std::fmt::Display) -> Option<String> {
-        let spec =
-            |name: &str| self.setup.groups[0].conditions.modes().iter().find(|mode| mode.is_called(name));
+        let conditions = &self.setup.groups[0].conditions;
+        let spec = |name: &str| conditions.modes().iter().copied().find(|mode| mode.is_called(name));
+        let own = spec(&self.row.name)?;
         let is_variant = |other: &ModeResult| {
-            other.name != self.row.name
-                && spec(&other.name).map(|it| it.name) == spec(&self.row.name).map(|it| it.name)
+            spec(&other.name).is_some_and(|it| it != own && it.name == own.name)
                 && other.setting(&flag.to_string()) != self.row.setting(&flag.to_string())
         };
-        let is_new = !self.is_swept(flag) && !self.comparison.modes.iter().any(is_variant);
-        is_new.then(|| format!("--set {}:{flag}={value}", self.row.name))
+        if self.is_swept(flag)
+            || conditions.has_own(own, flag)
+            || self.comparison.modes.iter().any(is_variant)
+        {
+            return None;
+        }
+        // `--set` must leave a mode to which the user's own flag applies.
+        let is_only_user =
+            conditions.modes().iter().all(|&other| other == own || !conditions.inherits(other, flag));
+        Some(match is_only_user && conditions.has_shared(flag) {
+            true => format!("--{flag} {value}"),
+            false => format!("--set {own}:{flag}={value}"),
+        })
     }
 
     fn is_swept(&self, flag: Flag) -> bool {

@@ -329,7 +329,11 @@ impl Conditions {
         self.own.iter().filter(move |own| mode.is_called(&own.row))
     }
 
-    fn has_own(&self, mode: ModeSpec, flag: Flag) -> bool {
+    pub(crate) fn has_shared(&self, flag: Flag) -> bool {
+        self.shared.has(flag)
+    }
+
+    pub(crate) fn has_own(&self, mode: ModeSpec, flag: Flag) -> bool {
         self.own_of(mode).any(|own| own.flag == flag)
     }
 
