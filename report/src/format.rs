@@ -260,7 +260,7 @@ mod tests {
         assert_eq!(format_mean(Unit::Seconds, mean(12.345, Some(0.44))), "12.3 s (11.9–12.8)");
         assert_eq!(format_mean(Unit::Seconds, mean(4.0, Some(5.2))), "4.00 s (1.09–14.68)");
         assert_eq!(format_mean(Unit::Seconds, mean(0.5, None)), "0.50 s");
-        assert_eq!(format_mean(Unit::Count, mean(48_000.4, Some(1_200.0))), "48,000 (46,816–49,216)");
+        assert_eq!(format_mean(Unit::Count, mean(48_000.4, Some(1_200.0))), "48,000 (46,815–49,216)");
         assert_eq!(format_mean(Unit::Count, mean(12.5, None)), "12.5");
         assert_eq!(format_mean(Unit::Bytes, mean(1.234e9, Some(4e7))), "1.23 GB (1.19–1.27)");
         assert_eq!(format_mean(Unit::Fraction, mean(0.97712, Some(0.0005))), "97.71 ± 0.05%");

@@ -40,7 +40,7 @@ def test_quickstart(tmp_path):
     resumed = read("2nn-sync-1/summary.json")
     assert resumed["examples"] >= 120_000 and resumed["test_accuracy"] > 0.9
     modes = read("comparison/report.json")["modes"]
-    assert [mode["name"] for mode in modes if mode["runs"][0]["at_target"]] == ["sync", "async", "fedavg"]
+    assert [mode["name"] for mode in modes if mode["runs"][0]["at_target"]][:3] == ["sync", "async", "fedavg"]
     assert re.findall(r"^(inside|outside),", output, re.MULTILINE) == ["inside", "outside"]
     # The script trains three times: as a single process, under `train` and under `join`.
     accuracies = [float(text) for text in re.findall(r"^test accuracy: (\S+)$", output, re.MULTILINE)]

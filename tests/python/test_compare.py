@@ -69,8 +69,12 @@ def test_tuned_modes_and_baselines_share_the_budget_and_the_test_set(workspace):
     assert [(mode["batch_size"], mode["effective_batch_size"]) for mode in modes.values()] == [
         (64, 128),
         (16, 16),
+        (64, 64),
     ]
-    assert "batch sizes differ (64 in sync; 16 in fedavg)" in warnings and "untuned" not in warnings
+    assert (
+        "batch sizes differ (64 in sync, one worker alone; 16 in fedavg)" in warnings
+        and "untuned" not in warnings
+    )
     for mode in modes.values():
         assert dict(mode["tuning"]["trials"])[mode["rate"]] == max(
             accuracy or 0 for _, accuracy in mode["tuning"]["trials"]
@@ -79,13 +83,12 @@ def test_tuned_modes_and_baselines_share_the_budget_and_the_test_set(workspace):
         expected = blobs.accuracy(workspace.model(run["directory"]), workspace.path / "blobs")
         assert run["at_end"]["accuracy"] == pytest.approx(expected, abs=0.003)
         assert 0 <= run["at_end"]["gradient_evaluations"] - blobs.TRAIN < 128
-    assert 0 <= found["baselines"][0]["curve"][-1][0] - blobs.TRAIN < 64
     workspace.run(*"windlass report out --out again".split())
     assert {mode["name"]: mode["tuning"] for mode in workspace.json("again/report.json")["modes"]} == {
         name: mode["tuning"] for name, mode in modes.items()
     }
-    (plan,) = workspace.path.glob("out/baselines/pooled-*/plan.toml")
-    assert "feature_noise = 0.5" in plan.read_text() and ", tuned lr" in found["baselines"][0]["note"]
+    (plan,) = workspace.path.glob("out/runs/alone-*/plan.toml")
+    assert "feature_noise = 0.5" in plan.read_text()
 
 
 def test_a_federated_script_has_the_same_budget_in_every_mode(workspace):

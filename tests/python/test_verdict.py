@@ -54,9 +54,19 @@ def sheet(workspace, name="report.csv"):
     ("row", "flags", "cause", "step"),
     [
         ("async", "--link-rate 20mbit", "over a slow link", "--set async:push-codec=int8"),
-        ("sync", "--slow-workers 1 --slow-factor 8", "a straggler (worker 3 computes 8.0", "--set sync:backup=1"),
+        (
+            "sync",
+            "--slow-workers 1 --slow-factor 8",
+            "a straggler (worker 3 computes 8.0",
+            "--set sync:backup=1",
+        ),
         ("fedavg", "--clients 4 --partition shards:2 --local-steps 28", "on skewed data", "--local-steps 7"),
-        ("sync", "--batch-size 512 --lr auto --target 0.88", "batch size is 2,048 instead of 512", "--batch-size 128"),
+        (
+            "sync",
+            "--batch-size 512 --lr auto --target 0.88",
+            "batch size is 2,048 instead of 512",
+            "--batch-size 128",
+        ),
     ],
     ids=["slow link", "straggler", "skewed data", "large batch"],
 )
@@ -92,7 +102,9 @@ def test_one_worker_is_the_only_row_at_1_and_the_unit_of_every_speedup(workspace
 
 
 def test_one_worker_is_trained_once_for_all_link_rates_and_competes_at_each(workspace):
-    flags = f"{CLUSTER} --modes async --workers 4 --lr 0.1 --step-time const:5ms --vary link-rate=10mbit,1gbit"
+    flags = (
+        f"{CLUSTER} --modes async --workers 4 --lr 0.1 --step-time const:5ms --vary link-rate=10mbit,1gbit"
+    )
     _, report = compare(workspace, flags)
     assert [text.split(" is the fastest")[0] for text in report["verdict"][:2]] == [
         "At link-rate=10mbit, one worker",

@@ -205,9 +205,18 @@ fn fedavg_has_the_documented_defaults() {
 }
 
 #[test]
-fn without_clients_every_worker_is_in_each_round() {
-    for (flags, cohort) in [("", 3), ("--clients 3", 1), ("--fraction 0.1", 1), ("--ask 2", 2)] {
-        assert_eq!(fedavg(draft(&format!("--mode fedavg --workers 3 {flags}"))).cohort, cohort, "{flags}");
+fn a_round_has_a_tenth_of_the_clients_but_at_least_ten_and_one_for_each_worker() {
+    for (flags, cohort) in [
+        ("3", 3),
+        ("3 --fraction 0.1", 1),
+        ("3 --ask 2", 2),
+        ("3 --clients 4", 4),
+        ("3 --clients 50", 10),
+        ("3 --clients 50 --ask 5", 5),
+        ("16 --clients 50", 16),
+        ("16 --clients 500", 50),
+    ] {
+        assert_eq!(fedavg(draft(&format!("--mode fedavg --workers {flags}"))).cohort, cohort, "{flags}");
     }
 }
 

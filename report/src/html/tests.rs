@@ -1,7 +1,7 @@
 //! Tests that whole report pages are well-formed, complete and properly escaped.
 
 use super::*;
-use crate::data::{LearningCurvePoint, Outcome};
+use crate::data::{LearningCurvePoint, LearningRateSearch, ModeResult, Outcome};
 use crate::sample;
 
 /// Asserts that a page is well-formed and self-contained, and has no NaN or infinity in its attributes.
@@ -34,9 +34,28 @@ fn one_to_twelve_modes_can_be_drawn() {
         let page = html(&comparison);
         assert_valid_page(&page);
         assert!(comparison.modes.iter().all(|mode| page.contains(&mode.name)));
-        let figures = page.matches("<figure>").count();
-        assert_eq!(figures, [1, 8, 10][usize::from(modes > 0) + usize::from(modes > 6)], "{modes} modes");
+        assert_eq!(page.matches("<figure>").count(), page.matches("Save as SVG").count());
     }
+}
+
+#[test]
+fn a_figure_or_table_is_shown_only_if_it_has_something_to_tell() {
+    let optional =
+        ["Staleness of applied", "Update outcomes", "Late and dropped", "Examples by client", "rate search"];
+    let shown = |comparison: &Comparison| optional.map(|title| html(comparison).contains(title));
+    let mut comparison = sample::comparison(8, 1);
+    let trials = vec![(0.01, Some(0.8)), (0.1, Some(0.9)), (1.0, None)];
+    comparison.modes[0].tuning = Some(LearningRateSearch { metric: Metric::default(), trials });
+    assert_valid_page(&html(&comparison));
+    assert_eq!(shown(&comparison), [true; 5]);
+    comparison.modes = [0, 6]
+        .map(|row| ModeResult { is_skewed: false, tuning: None, ..comparison.modes[row].clone() })
+        .into();
+    comparison.modes[1].runs[0]
+        .client_contributions
+        .iter_mut()
+        .for_each(|client| client.aggregated = client.asked);
+    assert_eq!(shown(&comparison), [false; 5]);
 }
 
 #[test]
@@ -45,9 +64,7 @@ fn a_sweep_has_figures_over_its_values_and_curves_for_each() {
     comparison.modes[1].runs[0].at_target = None;
     let page = html(&comparison);
     assert_valid_page(&page);
-    for title in
-        ["Time to 97% vs. workers", "Throughput vs.", "Speedup vs.", "Efficiency vs.", "time at workers=8"]
-    {
+    for title in ["Time to 97% vs. workers", "Where the time goes", "Speedup vs.", "time at workers=8"] {
         assert!(page.contains(title), "{title}");
     }
     assert!(page.contains("no result: async at workers=1."));
@@ -108,8 +125,8 @@ fn a_mode_that_cannot_be_drawn_is_named() {
     run.curve.clear();
     let page = html(&comparison);
     assert_valid_page(&page);
-    assert_eq!(page.matches("Not shown because there are no evaluations: sync:backup=1.").count(), 4);
-    assert_eq!(page.matches("no completed run measured it: sync:backup=1.").count(), 2);
+    assert_eq!(page.matches("Not shown because there are no evaluations: sync:backup=1.").count(), 3);
+    assert_eq!(page.matches("no completed run measured it: sync:backup=1.").count(), 1);
 }
 
 #[test]

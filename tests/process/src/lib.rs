@@ -46,7 +46,8 @@ pub const NO_TIMEOUTS: &str = "--join-timeout 3600 --rejoin-timeout 3600";
 pub fn program(name: &str) -> PathBuf {
     let folder = std::env::var_os("WINDLASS_BIN").map(PathBuf::from).unwrap_or_else(|| {
         let own = std::env::current_exe().expect("a test has a path");
-        own.ancestors().nth(2).expect("a test lies in target/PROFILE/deps").to_owned()
+        let directory = own.ancestors().find(|directory| directory.join(name).is_file());
+        directory.unwrap_or(Path::new("target")).to_owned()
     });
     let path = folder.join(name);
     assert!(path.exists(), "{} is missing: run `cargo build` first", path.display());

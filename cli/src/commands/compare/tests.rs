@@ -66,11 +66,11 @@ impl Data {
     }
 
     /// The plan of each row with its first seed.
+    /// The plans of the modes, without that of the single worker.
     fn plans(&self, flags: &str) -> Vec<Plan> {
-        runs(&self.setup(flags).unwrap_or_else(|failure| panic!("{flags}: {failure}")))
-            .iter()
-            .map(plan)
-            .collect()
+        let mut setup = self.setup(flags).unwrap_or_else(|failure| panic!("{flags}: {failure}"));
+        setup.candidates.retain(|candidate| !candidate.is_baseline);
+        runs(&setup).iter().map(plan).collect()
     }
 
     #[track_caller]
@@ -421,8 +421,11 @@ fn only_the_trials_are_evaluated_on_the_validation_set() {
 fn a_sweep_repeats_only_the_modes_that_its_flag_affects() {
     let setup = Data::new().setup("--modes sync,fedavg --vary proximal=default,0.1 --out out").unwrap();
     let names = Vec::from_iter(runs(&setup).into_iter().map(|run| run.directory.display().to_string()));
-    assert_eq!(names[2..], ["out/runs/sync-0.1-1", "out/runs/fedavg-0.1-1-proximal-0.1"]);
-    assert_eq!(names[..2], ["out/runs/sync-0.1-1", "out/runs/fedavg-0.1-1-proximal-default"]);
+    let at = |value| ["sync-0.1-1".into(), format!("fedavg-0.1-1-proximal-{value}"), "alone-0.1-1".into()];
+    assert_eq!(
+        names,
+        Vec::from_iter([at("default"), at("0.1")].concat().iter().map(|it| format!("out/runs/{it}")))
+    );
 }
 
 #[test]

@@ -74,7 +74,7 @@ fn a_comparison_is_complete_and_repeats_no_run() {
     let names: Vec<_> = rows(&found).into_iter().map(|(name, _, seed, _)| format!("{name} {seed}")).collect();
     let expected =
         ["sync 1", "sync 2", "async 1", "async 2", "fedavg 1", "fedavg 2", "fedbuff:2 1", "fedbuff:2 2"];
-    assert_eq!(names, expected);
+    assert_eq!(names, [&expected[..], &["one worker alone 1", "one worker alone 2"]].concat());
     assert!(rows(&found).iter().all(|(.., outcome)| outcome == "completed"), "{:?}", rows(&found));
     for mode in found["modes"].as_array().unwrap() {
         for run in mode["runs"].as_array().unwrap() {
@@ -83,28 +83,28 @@ fn a_comparison_is_complete_and_repeats_no_run() {
             assert_eq!(run["at_target"].is_object(), has_arrived, "{}: {}", mode["name"], run["at_target"]);
         }
     }
-    assert_eq!(found["baselines"].as_array().unwrap().len(), 3);
-    assert_eq!(fs::read_to_string(out.join("report.csv")).unwrap().lines().count(), 9);
+    assert_eq!(found["baselines"].as_array().unwrap().len(), 2);
+    assert_eq!(fs::read_to_string(out.join("report.csv")).unwrap().lines().count(), 11);
 
     let before = written(&out.join("runs"));
     let second = compare(&format!("{modes} 2"), &out);
-    assert_eq!(second.stderr.matches("(cached)").count(), 9, "{}", second.stderr);
+    assert_eq!(second.stderr.matches("(cached)").count(), 10, "{}", second.stderr);
     assert_eq!(before, written(&out.join("runs")));
     assert_eq!(found["modes"], report(&out)["modes"]);
     assert_eq!(found["baselines"], report(&out)["baselines"]);
 
     let third = compare(&format!("{modes} 3"), &out);
-    assert_eq!(third.stderr.matches("(cached)").count(), 9, "{}", third.stderr);
+    assert_eq!(third.stderr.matches("(cached)").count(), 10, "{}", third.stderr);
     let after = written(&out.join("runs"));
     assert!(before.iter().all(|(file, time)| after[file] == *time), "what was there is as it was");
-    assert_eq!(rows(&report(&out)).len(), 12);
+    assert_eq!(rows(&report(&out)).len(), 15);
 
     // Other settings get runs of their own, and the earlier ones remain available.
     let other = compare(&format!("{} 1", modes.replace("--epochs 1", "--epochs 0.8")), &out);
     assert!(!other.stderr.contains("(cached)") && out.join("runs/sync-0.1-1.2/model.safetensors").exists());
     let last = written(&out.join("runs"));
     assert!(after.iter().all(|(file, time)| last[file] == *time), "finished runs are untouched");
-    assert_eq!(compare(&format!("{modes} 2"), &out).stderr.matches("(cached)").count(), 9);
+    assert_eq!(compare(&format!("{modes} 2"), &out).stderr.matches("(cached)").count(), 10);
     assert_eq!(found["modes"], report(&out)["modes"]);
 }
 
@@ -202,9 +202,9 @@ fn an_interrupted_comparison_leaves_nothing_behind_and_goes_on() {
 fn baselines_can_be_interrupted() {
     let folder = tempfile::tempdir().unwrap();
     let out = folder.path().join("out");
-    let long = "--modes sync --model 2nn --clients 10 --workers 1 --servers 1 --epochs 50 --time-limit 1s";
+    let long = "--modes fedavg --model 2nn --clients 10 --workers 1 --servers 1 --epochs 50 --time-limit 1s";
     let running = command("compare", long, &out);
-    until("the run is over", || out.join("runs/sync-0.1-1/outcome.json").exists().then_some(()));
+    until("the runs are over", || out.join("runs/alone-0.1-1/outcome.json").exists().then_some(()));
     running.signal(Signal::INT);
     let ended = running.end(Duration::from_secs(10));
     assert_eq!(ended.code, Some(130), "{}", ended.stderr);
@@ -216,16 +216,20 @@ fn baselines_are_those_of_the_comparison_that_shows_them() {
     let folder = tempfile::tempdir().unwrap();
     let out = folder.path().join("out");
     let notes = |arguments: &str| {
-        compare(&format!("{SMALL} --epochs 0.02 {arguments}"), &out);
+        compare(&format!("{SMALL} --rounds 1 --local-steps 2 {arguments}"), &out);
         let baselines = report(&out)["baselines"].as_array().unwrap().clone();
         baselines
             .into_iter()
             .map(|baseline| baseline["note"].as_str().unwrap().to_owned())
             .collect::<Vec<_>>()
     };
-    assert!(notes("--modes sync --lr 0.1").iter().all(|note| note.contains("lr 0.1,")));
-    let notes = notes("--modes async --lr 0.05");
-    assert!(notes.iter().all(|note| note.contains("lr 0.05,")), "{notes:?}");
+    for lr in ["0.1", "0.05"] {
+        let notes = notes(&format!("--modes fedavg --lr {lr}"));
+        assert!(
+            notes.len() == 2 && notes.iter().all(|note| note.contains(&format!("lr {lr},"))),
+            "{notes:?}"
+        );
+    }
 }
 
 /// The plan in a run's folder has to say what the flags say, or it is not known again.
