@@ -12,7 +12,7 @@
 #       steps=(--schedule constant --warmup 0 --evaluate-every 6000)
 #       scripts/cluster.sh "runs/manual/sync-$seed" "${same[@]}" "${steps[@]}" --mode sync --lr 0.464
 #       scripts/cluster.sh "runs/manual/async-$seed" "${same[@]}" "${steps[@]}" --mode async --lr 0.215
-#       scripts/cluster.sh "runs/manual/fedavg-$seed" "${same[@]}" --mode fedavg --local-lr 0.464
+#       scripts/cluster.sh "runs/manual/fedavg-$seed" "${same[@]}" --mode fedavg --cohort 2 --local-lr 0.464
 #   done
 #   windlass report runs/manual --target 0.95 --out runs/report
 #

@@ -72,6 +72,9 @@ impl<'a> Contest<'a> {
     }
 
     fn answer(&self) -> Option<String> {
+        if let Some(costs) = self.describe_cost_of_privacy() {
+            return Some(sentence(costs));
+        }
         let Some(target) = self.comparison.target else { return self.describe_best_result().map(sentence) };
         let goal = describe_goal(&self.comparison.metric, target, self.comparison.evaluated_on.label());
         let leaders = Leaders::by_time(&self.options);
@@ -86,6 +89,9 @@ impl<'a> Contest<'a> {
 
     /// The answer for one value of a sweep.
     fn answer_briefly(&self) -> Option<String> {
+        if let Some(costs) = self.describe_cost_of_privacy() {
+            return Some(costs);
+        }
         let leaders = Leaders::by_time(&self.options);
         let fastest = match &leaders.rows[..] {
             _ if self.comparison.target.is_none() => return self.describe_best_result(),
@@ -101,6 +107,20 @@ impl<'a> Contest<'a> {
             Some(result) => format!("{fastest}, and {result}"),
             None => fastest,
         })
+    }
+
+    /// Rows that differ in their privacy are no alternatives, so their results are the answer unless the user has a target.
+    fn describe_cost_of_privacy(&self) -> Option<String> {
+        let has_own_target = self.comparison.target.is_some() && !self.comparison.target_is_default;
+        self.options.iter().find(|row| privacy::spent(row).is_some() && !has_own_target)?;
+        let describe = |row: &&Series| {
+            let spent =
+                privacy::spent(row).map_or("without privacy".to_owned(), |spent| format!("with {spent}"));
+            Some(format!("{} for {} {spent}", self.result(row)?, self.name(row)))
+        };
+        let results = Vec::from_iter(self.options.iter().filter_map(describe));
+        let what = format!("{} {}", self.comparison.evaluated_on.label(), metric_label(&self.metric));
+        (!results.is_empty()).then(|| format!("the final {what} is {}", results.join(", and ")))
     }
 
     fn recommend(&self, leaders: &Leaders, goal: &str) -> String {
@@ -210,6 +230,7 @@ impl<'a> Contest<'a> {
         let rows = join_list(&Vec::from_iter(best.rows.iter().map(describe)));
         Some(match best.rows[..] {
             [] => return None,
+            [only] if self.result(only).is_none() => format!("{} has no final {what}", self.name(only)),
             [only] => {
                 let best = if self.options.len() > 1 { "the best" } else { "a" };
                 let link = if self.options.len() > 1 { "," } else { " of" };

@@ -1,7 +1,6 @@
 """Checks what `windlass compare` measures against what the workloads know themselves."""
 
 import itertools
-import re
 from pathlib import Path
 
 import blobs
@@ -14,7 +13,6 @@ pytestmark = pytest.mark.ci
 
 SCRIPT = Path(__file__).with_name("measured_script.py")
 PARAMETERS = 60_001
-TIE = "a tie between sync with {0} and again with {0}"
 
 
 def compare(workspace, flags, *command):
@@ -34,7 +32,9 @@ def test_a_built_in_model_ties_with_itself_and_its_clock_starts_after_loading(wo
     flags = f"{blobs.FLAGS} --modes sync,again=sync --workers 2 --batch-size 50 --epochs 1 --no-baselines"
     output, _, runs = compare(workspace, flags)
     assert_same_model(workspace, *runs.values())
-    assert "Final test accuracy: " + TIE.format(f"{runs['sync']['at_end']['accuracy']:.2%}") in output
+    assert (
+        output.count(f"{runs['sync']['at_end']['accuracy']:.2%}") == 2 and "ends with the best" not in output
+    )
     for run in runs.values():
         assert run["at_end"]["gradient_evaluations"] == blobs.TRAIN and run["at_target"]
         joins = [
@@ -51,10 +51,9 @@ def test_a_script_is_measured_as_it_measures_itself(workspace, kind):
     python = [torch_python()] + ["-m", "windlass"] * (kind != "join")
     output, report, runs = compare(workspace, flags, "--", *python, SCRIPT, kind, "{run}")
     assert_same_model(workspace, runs["sync"], runs["again"])
-    final = output.partition("inal validation loss")[2].partition(" - ")[0]
-    groups = re.split("followed by|then", final)
-    assert any("again with" in group and " sync with" in group for group in groups), final
-    assert f"model {PARAMETERS:,} parameters" in output and "2 clients" in output and "lockstep" not in output
+    assert runs["sync"]["at_end"]["loss"] == runs["again"]["at_end"]["loss"]
+    page = (workspace.path / "out/report.html").read_text()
+    assert f"model {PARAMETERS:,} parameters" in page and "2 clients" in page and "lockstep" not in output
     assert len({run["initial_weights"] for run in runs.values()}) == 1
     assert not [
         text for text in report["warnings"] if "differ" in text or "same" in text or "Missing" in text
@@ -126,7 +125,10 @@ windlass.log(accuracy=float(run.arrays()[0][0]) * 10)
     output, _, runs = compare(workspace, flags, *workspace.write(source), "{run}")
     (point,) = runs["async"]["curve"]
     assert (point["gradient_evaluations"], point["accuracy"]) == (examples, examples / 100)
-    assert ("(last evaluated after 62% of its examples)" in " ".join(output.split())) == (not finish)
+    is_disclosed = (
+        "last evaluated after 62% of its examples" in (workspace.path / "out/report.html").read_text()
+    )
+    assert is_disclosed == output.startswith("Async has no final") == (not finish)
 
 
 @requires("torch")
@@ -143,7 +145,7 @@ def test_collectives_in_every_step_are_reported_as_lockstep(workspace):
         "ddp",
         "{run}",
     )
-    assert "keep the workers of async in lockstep" in output.partition("Summary")[2]
+    assert "keep the workers of async in lockstep" in output
 
 
 @requires("torch")

@@ -27,8 +27,9 @@ def lines_of(path):
 
 def test_a_named_row_has_its_own_settings_runs_and_name_in_every_report(workspace, compare):
     flags = "--modes fedavg,robust=fedavg --cohort 5 --seeds 2 --set robust:aggregate"
-    text = compare(f"{flags}=median").stdout
-    assert "median in robust" in text and "mode fedavg" in " ".join(text.split())
+    compare(f"{flags}=median")
+    page = (workspace.path / "out/report.html").read_text()
+    assert "median in robust" in page and "mode fedavg" in page
     workspace.run("windlass", "report", "out", "--out", "again")
     for out in "out", "again":
         rows = rows_in(workspace, out)
@@ -86,7 +87,9 @@ def test_a_sweep_plots_accuracy_over_epsilon_next_to_a_row_without_privacy(works
     rows = "--modes fedavg,private=fedavg --set private:dp-clip=0.3"
     done = compare(f"{rows} --vary dp-epsilon=2,8 --fraction 0.5 --scale none")
     assert len(list(workspace.path.glob("out/runs/*"))) == 3
-    assert re.search(r"private +2 .* 2.00 +1e-5", done.stdout) and re.search(r"fedavg +8 .* ∞", done.stdout)
+    assert re.search(
+        r"=2, .* fedavg without privacy, and .* private with ε = 2.00", " ".join(done.stdout.split())
+    )
     assert "Figure 1. Final accuracy vs. dp-epsilon" in (workspace.path / "out/report.html").read_text()
     workspace.run("windlass", "report", "out", "--vary", "dp-epsilon", "--out", "again")
     for file in "out/report.csv", "out/sweep.csv", "again/sweep.csv":

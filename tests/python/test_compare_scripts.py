@@ -230,8 +230,7 @@ def test_the_file_of_an_interrupted_run_is_set_aside(workspace, stop):
 @pytest.mark.parametrize("seed", ["0", "{seed}"])
 def test_only_real_seeds_have_an_interval(workspace, seed):
     done = compare(workspace, f"--modes sync --seeds 2 {PATTERN}", f"{{run}}/w.npy {seed}")
-    summary = done.stdout.partition("Summary")[2]
-    assert ("±" in summary, "All seeds started" in summary) == (seed != "0", seed == "0")
+    assert ("±" in done.stdout, "All seeds started" in done.stdout) == (seed != "0", seed == "0")
 
 
 @pytest.mark.parametrize("mode", ["sync", "fedavg"])

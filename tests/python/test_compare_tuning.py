@@ -22,14 +22,15 @@ def compare(workspace, flags, *command, code=0):
     return workspace.run("windlass", "compare", *flags, *command, code=code)
 
 
-def test_the_validation_metric_chooses_and_the_answer_comes_last(workspace):
+def test_the_validation_metric_chooses_and_the_answer_comes_first(workspace):
     done = compare(workspace, "--modes async --lr auto", *workspace.write(SCRIPT), "lr={lr}")
     (run,) = workspace.json("out/report.json")["modes"][0]["runs"]
     assert workspace.summary(run["directory"])["script_lr"] == 0.316
     assert run["at_end"]["accuracy"] == pytest.approx(0.65, abs=1e-3)
-    assert "val_accuracy" in done.stdout and "flatters" not in done.stdout
-    screen = "\n".join(done.stdout.splitlines()[-24:])
-    assert "Summary" in screen and "Report: out/report.html" in screen
+    assert (
+        "val_accuracy" in (workspace.path / "out/report.html").read_text() and "flatters" not in done.stdout
+    )
+    assert done.stdout.startswith("Async ends with") and "Report: out/report.html" in done.stdout
 
 
 def test_tuning_on_the_reported_metric_is_disclosed(workspace):

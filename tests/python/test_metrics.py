@@ -87,8 +87,8 @@ def test_a_comparison_by_auc_keeps_its_accuracy_fields(workspace):
     (row,) = read_csv(workspace, "out/report.csv")
     assert (row["metric"], float(row["end_metric"])) == ("auc", auc) and float(row["end_accuracy"]) > 0.9
     baselines = workspace.json("out/report.json")["baselines"]
-    assert [(it["metric_value"], it["accuracy"] > 0.9) for it in baselines] == [(auc, True)] * 3
-    assert "Final test AUC" in done.stdout
+    assert [(it["metric_value"], it["accuracy"] > 0.9) for it in baselines] == [(auc, True)] * 2
+    assert "final AUC" in done.stdout
 
 
 def test_a_run_with_tables_stops_below_its_target_and_exports_them(workspace):
@@ -102,7 +102,10 @@ def test_a_run_with_tables_stops_below_its_target_and_exports_them(workspace):
     assert 0.6 > summary["test_metric"] == pytest.approx(model.rmse(test), rel=1e-5)
     ratings.train(workspace, "short", f"{flags} --epochs 0.1 --mode async")
     report = windlass(workspace, "report short long --target 0.6 --out out").stdout
-    assert f"Lowest final test RMSE: sync with {summary['test_rmse']:.4f}" in report
+    assert (
+        report.startswith("Use sync: it reaches a test RMSE of 0.6")
+        and f"{summary['test_rmse']:.4f}" in report
+    )
     assert [bool(row["target_metric"]) for row in read_csv(workspace, "out/report.csv")] == [False, True]
 
 

@@ -165,7 +165,7 @@ def test_a_comparison_measures_one_step_time_and_labels_its_estimates(workspace)
     plans = [path.read_text() for path in workspace.path.glob("out/runs/*/plan.toml")]
     (step_time,) = {plan.split('step_time = "')[1].split('"')[0] for plan in plans}
     label = f"estimates for a cluster that was simulated with `--step-time {step_time}`"
-    assert len(plans) == 4 and output.count("measuring the step time") == 1
+    assert len(plans) == 3 and output.count("measuring the step time") == 1
     assert label in output and "too-few-cores" not in output
     assert label in (workspace.path / "out/report.html").read_text()
     figures = list(workspace.path.glob("out/figures/*.svg"))
@@ -174,9 +174,9 @@ def test_a_comparison_measures_one_step_time_and_labels_its_estimates(workspace)
         with (workspace.path / "out" / name).open() as file:
             assert {row["simulated"] for row in csv.DictReader(file)} == {"true"}
     again = text_of(workspace.run("windlass", "compare", *flags.split()))
-    assert "measuring the step time" not in again and again.count("(cached)") == 4 and label in again
+    assert "measuring the step time" not in again and again.count("(cached)") == 3 and label in again
     workspace.run("windlass", "report", "out", "--out", "again")
-    assert len(workspace.json("again/report.json")["modes"]) == 4
+    assert len(workspace.json("again/report.json")["modes"]) == 3
 
 
 def test_the_winner_changes_at_the_bandwidth_that_the_report_gives(workspace):

@@ -94,12 +94,12 @@ def test_its_example_is_ranked_on_equal_terms(tmp_path):
     (tmp_path / "scripts").symlink_to(SCRIPT.parent)
     command = ["bash", "-ec", example.replace("in 1 2 3", "in 1")]
     output = subprocess.check_output(command, cwd=tmp_path, text=True, timeout=2 * TIMEOUT_S)
-    summary = " ".join(output.rpartition("Summary")[2].split())
+    summary = " ".join(output.split())
     # The order by time depends on the machine's load, and may be a tie. The order by traffic does not.
-    by_time = re.search(r"- (Shortest time to 95%:|Time to 95%: a tie between) (.*?) - ", summary)
-    assert by_time, output
-    assert sorted(re.findall(r"(\w+) with [\d.]+ s", by_time[2])) == ["async", "fedavg", "sync"], output
-    assert "Least traffic to 95%: fedavg with" in summary and "cannot be ranked" not in summary, output
+    verdict = json.loads((tmp_path / "runs/report/report.json").read_text())["verdict"][0]
+    assert verdict in summary and all(name in verdict.lower() for name in ("sync", "async", "fedavg")), output
+    assert "not reach" not in verdict and "undecided" not in verdict, output
+    assert "Least traffic to the target: fedavg with" in (tmp_path / "runs/report/report.html").read_text()
     # A report of existing runs does not know how their learning rates were chosen.
     assert set(re.findall(r"\[([a-z-]+)\]", summary)) <= {
         "untuned-learning-rate",
