@@ -30,12 +30,12 @@ compare() {
 }
 
 modes=sync,async,fedavg
-varying=(--step-time exp:10ms --epochs 3 --target 0.93)
+varying=(--step-time exp:10ms --target 0.93)
 equal=(--workers 8 --step-time const:10ms --epochs 3 --seeds 3)
 for experiment in "${experiments[@]}"; do
     case "$experiment" in
-        quick) compare --modes "$modes" "${varying[@]}" --workers 8 --link-rate 1gbit ;;
-        workers) compare --modes "$modes" "${varying[@]}" --seeds 3 --vary workers=1,2,4,8 ;;
+        quick) compare --modes "$modes" "${varying[@]}" --epochs 2 --grid-epochs 0.5 --workers 8 --link-rate 1gbit ;;
+        workers) compare --modes "$modes" "${varying[@]}" --epochs 3 --seeds 3 --vary workers=1,2,4,8 ;;
         stragglers) compare --modes "$modes,sync:1" "${equal[@]}" --target 0.93 --slow-workers 1 --vary slow-factor=1,2,4,8 ;;
         non-iid) compare --modes "$modes" "${equal[@]}" --vary partition=iid,dirichlet:0.5,dirichlet:0.1,shards:2 ;;
         links) compare --modes "$modes" "${equal[@]}" --target 0.93 --vary link-rate=50mbit,200mbit,1gbit ;;

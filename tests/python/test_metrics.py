@@ -82,9 +82,9 @@ def test_rare_positives_show_their_auc_and_a_warning(tmp_path):
 def test_a_comparison_by_auc_keeps_its_accuracy_fields(workspace):
     auc = pytest.approx(write_clicks(workspace))
     done = windlass(
-        workspace, "compare --data clicks --model mlp:1-2 --modes sync --epochs 5 --metric auc --out out"
+        workspace, "compare --data clicks --model mlp:1-2 --modes fedavg --clients 2 --epochs 5 --metric auc --out out"
     )
-    (row,) = read_csv(workspace, "out/report.csv")
+    row, _ = read_csv(workspace, "out/report.csv")
     assert (row["metric"], float(row["end_metric"])) == ("auc", auc) and float(row["end_accuracy"]) > 0.9
     baselines = workspace.json("out/report.json")["baselines"]
     assert [(it["metric_value"], it["accuracy"] > 0.9) for it in baselines] == [(auc, True)] * 2
