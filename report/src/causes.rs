@@ -16,6 +16,8 @@ use crate::sweep::contests;
 const FACTOR_MIN: f64 = 1.15;
 /// A worker that computes this many times as long as the median one is a straggler.
 const STRAGGLER_RATIO_MIN: f64 = 1.5;
+/// In shorter steps, a worker can seem that much slower only because the operating system has interrupted it.
+const STRAGGLER_STEP_S_MIN: f64 = 0.005;
 /// No network is fast enough for steps that compute for less than this many seconds.
 const STEP_S_MIN: f64 = 0.001;
 /// A model whose steps compute for longer than this is not small, even if its round trips take still longer.
@@ -46,10 +48,18 @@ pub enum Cause {
     SlowComputing,
 }
 
-/// The largest cause of each row that has one, with the index of that row. The largest of all is first.
+/// The largest cause of each row that has one, with the index of that row. The largest of all is first. Among rows with
+/// the same cause, the fastest is first, because that one could win without it.
 pub fn largest_causes(comparison: &Comparison) -> Vec<(usize, Cause)> {
     let all = series(comparison);
-    let ranked = by_largest_cause(breakdowns(comparison, &all));
+    let mut ranked = by_largest_cause(breakdowns(comparison, &all));
+    let order = Vec::from_iter(ranked.iter().map(|it| it.causes()[0].0));
+    ranked.sort_by(|a, b| {
+        let [(a_place, a_time), (b_place, b_time)] = [a, b].map(|it| {
+            (order.iter().position(|&cause| cause == it.causes()[0].0), it.time().unwrap_or(f64::INFINITY))
+        });
+        a_place.cmp(&b_place).then(a_time.total_cmp(&b_time))
+    });
     ranked.iter().map(|it| (it.row.index, it.causes()[0].0)).collect()
 }
 
@@ -146,27 +156,63 @@ impl Breakdown<'_> {
             }
             Cause::SmallModel => {
                 let step = format_value(Unit::Duration, compute_s_per_push(row).unwrap_or(f64::NAN));
+                let (round_trip, link) = match row.mode.setting("link-latency") {
+                    Some(latency) => (format!("a round trip takes {latency} and "), " over this link"),
+                    None => Default::default(),
+                };
                 format!(
-                    "{network} (it computes for only {step} per push, so the model is too small to distribute)"
+                    "{network} ({round_trip}it computes for only {step} per push, so the model is too small to \
+                     distribute{link})"
                 )
+            }
+            Cause::RoundTrips if let Some(latency) = row.mode.setting("link-latency") => {
+                format!("{network} (a round trip takes {latency})")
             }
             Cause::SlowLink | Cause::RoundTrips => network,
             Cause::Stragglers(_) => match stragglers(row)[..] {
-                [(worker, times)] => {
-                    format!("{waiting} a straggler (worker {worker} computes {} times as long)", ratio(times))
-                }
+                [worker] => format!("{waiting} a straggler (worker {worker})"),
                 ref several => format!("{waiting} {}", pluralize(several.len() as u64, "straggler")),
             },
             Cause::Waiting => format!("{waiting} other workers"),
             Cause::SlowComputing => {
-                let cores = row.mode.cores.filter(|&cores| cores < row.mode.workers + row.mode.servers);
-                let shared =
-                    cores.map(|cores| format!(" (its processes share {})", pluralize(cores, "core")));
                 let slowdown = ratio(self.slowdown().unwrap_or(f64::NAN));
+                let reason =
+                    self.reason_for_slowdown().map(|reason| format!(" ({reason})")).unwrap_or_default();
                 format!(
-                    "computes {slowdown} times as long per example as one worker{}",
-                    shared.unwrap_or_default()
+                    "has workers that compute {slowdown} times as long per example as a single one{reason}"
                 )
+            }
+        }
+    }
+
+    /// Explains a speedup that is well above the number of workers, and thus no effect of distributing.
+    pub(crate) fn describe_excess_speedup(&self) -> Option<String> {
+        let workers = self.row.mode.workers as f64;
+        self.one_worker().zip(self.time().filter(|time| time * workers * FACTOR_MIN < 1.0))?;
+        let (examples, computing) = (1.0 / self.examples()?, 1.0 / (self.time_per_example()? * workers));
+        let reason = match examples > computing {
+            true => format!(
+                "needs {} times the examples, which may be due to chance or to its learning rate",
+                ratio(examples)
+            ),
+            false => format!(
+                "computes {} times as long per example, as it can on a busy machine",
+                ratio(computing)
+            ),
+        };
+        Some(format!("gains more than its {workers} workers can explain: one worker {reason}"))
+    }
+
+    fn reason_for_slowdown(&self) -> Option<String> {
+        let mode = self.row.mode;
+        match mode.batch_size.zip(self.one_worker()?.mode.batch_size) {
+            Some((own, other)) if 3 * own <= 2 * other => {
+                Some(format!("its batch size is {own} instead of {other}"))
+            }
+            _ if mode.setting("slow-workers").is_some() => Some("some of them are slow".to_owned()),
+            _ => {
+                let cores = mode.cores.filter(|&cores| cores < mode.workers + mode.servers)?;
+                Some(format!("its processes share {}", pluralize(cores, "core")))
             }
         }
     }
@@ -174,9 +220,11 @@ impl Breakdown<'_> {
     fn describe_examples(&self) -> String {
         let of = self.reference.filter(|it| !it.mode.is_baseline).map(|it| format!(" of {}", it.full_name));
         let of = of.unwrap_or_default();
-        let examples = |cost: &Cost| cost.gradient_evaluations;
-        let budget = || Some(self.row.mean_at_end(examples)?.value / exact_cost(self.reference?, examples)?);
-        match (self.examples(), budget()) {
+        let so_far =
+            |run: &RunResult| Some(run.at_target.as_ref().or(run.at_end.as_ref())?.gradient_evaluations);
+        let least = mean(self.row.completed_runs().into_iter().filter_map(so_far));
+        let bound = || Some(least?.value / exact_cost(self.reference?, |cost| cost.gradient_evaluations)?);
+        match (self.examples(), bound()) {
             (Some(factor), _) => format!("needs {} times the examples{of}", ratio(factor)),
             (None, Some(factor @ FACTOR_MIN..)) => {
                 format!("needs more than {} times the examples{of}", ratio(factor))
@@ -208,10 +256,15 @@ impl Breakdown<'_> {
         let batches =
             mode.effective_batch_size.zip(self.reference.and_then(|it| it.mode.effective_batch_size));
         let takes_local_steps = mode.clients.is_some() || mode.setting("sync-every").is_some();
+        // A larger batch needs no more steps than a smaller one, apart from noise.
+        let explains =
+            |growth: f64| growth >= 1.5 && self.examples().is_none_or(|factor| factor <= 2.0 * growth);
         match batches {
             _ if privacy::spent(self.row).is_some() => Cause::MoreExamples,
             _ if takes_local_steps && mode.is_skewed => Cause::SkewedData,
-            Some((own, other)) if !takes_local_steps && 2 * own >= 3 * other => Cause::LargeBatch,
+            Some((own, other)) if !takes_local_steps && explains(own as f64 / other as f64) => {
+                Cause::LargeBatch
+            }
             _ => Cause::MoreExamples,
         }
     }
@@ -274,8 +327,11 @@ fn fractions(row: &Series) -> Option<[f64; 3]> {
     (!splits.is_empty()).then(|| parts.map(|part| part / sum(TimeSplit::total_s)))
 }
 
-/// The workers that compute for much longer than the median one, each with that ratio.
-fn stragglers(row: &Series) -> Vec<(usize, f64)> {
+/// The workers that compute for much longer than the median one.
+fn stragglers(row: &Series) -> Vec<usize> {
+    if row.mode.setting("step-time").is_none() && compute_s_per_push(row) < Some(STRAGGLER_STEP_S_MIN) {
+        return Vec::new();
+    }
     let runs = row.completed_runs();
     let busy = |worker: usize| mean(runs.iter().filter_map(|run| Some(1.0 - run.idle_share.get(worker)?)));
     let busy = Vec::from_iter((0..row.mode.workers as usize).filter_map(|it| Some((it, busy(it)?.value))));
@@ -284,6 +340,8 @@ fn stragglers(row: &Series) -> Vec<(usize, f64)> {
     let Some(&median) = sorted.get(sorted.len().saturating_sub(1) / 2).filter(|&&it| it > 0.0) else {
         return Vec::new();
     };
-    let ratios = busy.into_iter().map(|(worker, fraction)| (worker, fraction / median));
-    ratios.filter(|&(_, times)| times >= STRAGGLER_RATIO_MIN).collect()
+    busy.into_iter()
+        .filter(|&(_, fraction)| fraction >= STRAGGLER_RATIO_MIN * median)
+        .map(|(it, _)| it)
+        .collect()
 }

@@ -79,6 +79,9 @@ fn unequal_conditions(comparison: &Comparison) -> Vec<String> {
                 ));
             }
         }
+        let modes = Vec::from_iter(series(&part).into_iter().filter(|row| !row.mode.is_baseline));
+        let differing =
+            Vec::from_iter(collect_settings(&modes).into_iter().filter(|setting| !setting.is_shared));
         if let Some(batch) =
             differing.iter().find(|setting| setting.name == "batch-size" && setting.values.len() > 1)
         {
@@ -88,16 +91,18 @@ fn unequal_conditions(comparison: &Comparison) -> Vec<String> {
                 }
                 false => "",
             };
-            let sizes = batch.describe(&part, &all);
+            let sizes = batch.describe(&part, &modes);
             found.push(format!(
                 "The batch sizes differ ({sizes}), which can decide the ranking.{emulated} [unequal-settings]"
             ));
         }
-        for setting in differing.iter().filter(|setting| CONFOUNDING_SETTINGS.contains(&setting.name)) {
-            let values = setting.describe(&part, &all);
+        let confounding = differing.iter().filter(|setting| CONFOUNDING_SETTINGS.contains(&setting.name));
+        let confounding =
+            Vec::from_iter(confounding.map(|it| format!("{} ({})", it.name, it.describe(&part, &modes))));
+        if !confounding.is_empty() {
+            let settings = join_list(&confounding);
             found.push(format!(
-                "The rows differ in {} ({values}), which can decide the ranking. [unequal-settings]",
-                setting.name
+                "The rows differ in {settings}, which can decide the ranking. [unequal-settings]"
             ));
         }
         if !unrecorded.is_empty() {
@@ -240,16 +245,18 @@ impl CaveatChecker<'_> {
                     done + missing
                 ));
             }
-            let absent = row.completed_runs().into_iter().flat_map(|run| run.absent_workers.iter().flatten());
-            let absent = BTreeSet::from_iter(absent);
-            if !absent.is_empty() {
-                let workers =
-                    join_list(&Vec::from_iter(absent.iter().map(|worker| format!("worker {worker}"))));
-                warnings.push(format!(
-                    "In {}, {workers} never contributed to the model in some run. [absent-worker]",
-                    row.label
-                ));
-            }
+        }
+        let absent = |row: &Series| {
+            BTreeSet::from_iter(
+                row.completed_runs().into_iter().flat_map(|run| run.absent_workers.clone()).flatten(),
+            )
+        };
+        for group in BTreeSet::from_iter(self.all.iter().map(absent)).iter().filter(|group| !group.is_empty())
+        {
+            let workers = join_list(&Vec::from_iter(group.iter().map(|worker| format!("worker {worker}"))));
+            warnings.extend(self.names_matching(|row| absent(row) == *group).map(|rows| {
+                format!("In {rows}, {workers} never contributed to the model in some run. [absent-worker]")
+            }));
         }
         warnings
     }

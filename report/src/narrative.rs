@@ -16,11 +16,11 @@ use crate::settings::{collect_settings, row_names};
 /// What a reader must know to interpret the verdict.
 pub(crate) fn conditions(comparison: &Comparison) -> Vec<String> {
     let all = series(comparison);
-    let has_misses = comparison.sweep.is_some() && !all.iter().all(Series::always_reached_target);
+    let has_misses = !all.iter().all(Series::always_reached_target);
     let target = format!(
-        "The target is the best {} that {} runs reached.",
+        "The target is just short of the best {} that {} runs reached.",
         metric_label(&comparison.metric),
-        if has_misses { "most" } else { "all converging" }
+        if has_misses { "the better" } else { "all" }
     );
     comparison.target_is_default.then_some(target).into_iter().chain(comparison.estimate.clone()).collect()
 }

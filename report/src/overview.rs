@@ -32,12 +32,12 @@ pub(crate) fn overview(comparison: &Comparison) -> Option<Table> {
         }
         None => table.add(Column::right("time", 0), at_end(Unit::Duration, |cost| cost.seconds)),
     }
-    table.add(Column::right("examples", 1), |row| cost(row, Unit::Count, |cost| cost.gradient_evaluations));
-    table.add(Column::right("traffic", 1), |row| match row.mode.is_baseline {
+    table.add(Column::right("examples", 3), |row| cost(row, Unit::Count, |cost| cost.gradient_evaluations));
+    table.add(Column::right("traffic", 2), |row| match row.mode.is_baseline {
         true => "none".to_owned(),
         false => cost(row, Unit::Bytes, Cost::wire_bytes),
     });
-    for ((index, name), priority) in ACTIVITIES.into_iter().enumerate().zip([3, 2, 2]) {
+    for ((index, name), priority) in ACTIVITIES.into_iter().enumerate().zip([2, 1, 1]) {
         table.add(Column::right(name, priority), |row| {
             Some(whole_percent(breakdowns[row.index].fractions?[index]))
         });

@@ -58,7 +58,7 @@ pub(crate) fn series_table<'a, T: Copy>(
     let swept = comparison.sweep.as_ref().map_or("", |sweep| &sweep.flag);
     table.add(Column::left(kind, 0), |item| row_of(item).name.clone());
     table.add(Column::left(swept, 0), |item| row_of(item).mode.sweep_value.clone());
-    table.add(Column::left("lr", 3), |item| row_of(item).learning_rate_label());
+    table.add(Column::left("lr", 2), |item| row_of(item).learning_rate_label());
     table
 }
 

@@ -8,12 +8,12 @@ use crate::data::{Comparison, ModeResult, Outcome, RunResult};
 use crate::ranking::metric_margin;
 use crate::statistics::find_crossing;
 
-/// A target that a run reaches within this fraction of its examples says little about that run.
+/// In a sweep, a target that a run reaches within this fraction of its examples says little about that run.
 const EARLY_FRACTION: f64 = 0.05;
 
 impl Comparison {
-    /// Sets the target to the best value that all converging runs have reached, unless there is nothing to compare. In a
-    /// sweep, the poorest rows may miss it, if more of the others get a meaningful time in return.
+    /// Sets the target just short of the best value that all converging runs have reached, unless there is nothing to
+    /// compare. The poorest rows may miss it, if more of the others get a meaningful time in return.
     pub fn choose_target(&mut self) {
         let metric = &self.metric;
         let is_valid = |run: &&RunResult| run.outcome == Outcome::Completed && !run.learned_nothing;
@@ -26,8 +26,11 @@ impl Comparison {
         };
         let mut levels = Vec::from_iter(self.modes.iter().map(worst).filter(|level| level.is_finite()));
         levels.sort_by(f64::total_cmp);
-        levels.truncate(if self.sweep.is_some() { levels.len().div_ceil(2) } else { 1 });
-        let targets = levels.into_iter().map(|level| metric.oriented(rounded_down(level)));
+        levels.truncate(levels.len().div_ceil(2));
+        // On a plateau, chance decides when a run has its very best evaluation.
+        let targets = levels
+            .into_iter()
+            .map(|level| metric.oriented(rounded_down(level - metric_margin(metric, level))));
         let target = targets.min_by_key(|&target| Reverse(self.rows_with_meaningful_time(target)));
         let Some(target) = target.filter(|_| self.modes.len() > 1) else { return };
         for run in self.modes.iter_mut().flat_map(|mode| &mut mode.runs) {
@@ -39,12 +42,15 @@ impl Comparison {
     }
 
     fn rows_with_meaningful_time(&self, target: f64) -> usize {
+        let early_fraction = if self.sweep.is_some() { EARLY_FRACTION } else { 0.0 };
         let is_meaningful = |run: &RunResult| {
-            let early = run.curve.last().map_or(0.0, |end| EARLY_FRACTION * end.gradient_evaluations as f64);
+            let early = run.curve.last().map_or(0.0, |end| early_fraction * end.gradient_evaluations as f64);
             let crossing = find_crossing(&run.curve, &self.metric, target);
             crossing.is_some_and(|it| !it.is_upper_bound && it.cost.gradient_evaluations > early)
         };
-        self.modes.iter().filter(|mode| !mode.is_baseline && mode.runs.iter().all(is_meaningful)).count()
+        // A sweep may list the same runs of the single worker at every value.
+        let rows = self.modes.iter().filter(|mode| !mode.is_baseline || self.sweep.is_none());
+        rows.filter(|mode| mode.runs.iter().all(is_meaningful)).count()
     }
 }
 
@@ -74,8 +80,18 @@ mod tests {
         }
         comparison.choose_target();
         let reached = Vec::from_iter(comparison.modes.iter().map(|mode| mode.runs[0].at_target.is_some()));
-        assert_eq!((comparison.target, reached), (Some(0.9123), vec![true, false, true]));
+        assert_eq!((comparison.target, reached), (Some(0.9073), vec![true, false, true]));
         assert_eq!([0.0, 1.0, 0.99999, -2.00001].map(rounded_down), [0.0, 1.0, 0.9999, -2.001]);
+    }
+
+    #[test]
+    fn one_poor_row_does_not_turn_the_other_times_into_bounds() {
+        let mut comparison = Comparison { target: None, ..sample::comparison(3, 1) };
+        comparison.modes[2].runs[0].curve.iter_mut().for_each(|it| it.accuracy = it.accuracy.min(0.3));
+        comparison.choose_target();
+        let is_exact =
+            |mode: &ModeResult| mode.runs[0].at_target.is_some() && !mode.runs[0].target_is_upper_bound;
+        assert_eq!(Vec::from_iter(comparison.modes.iter().map(is_exact)), [true, true, false]);
     }
 
     #[test]

@@ -101,10 +101,10 @@ impl<'a> Contest<'a> {
             several if leaders.is_undecided => {
                 format!("it is undecided between {}", self.with_times(several))
             }
-            several => format!("{} tie", self.with_times(several)),
+            several => format!("{} tie{}", self.with_times(several), reason_for_tie(several)),
         };
         Some(match self.describe_better_result(&leaders) {
-            Some(result) => format!("{fastest}, and {result}"),
+            Some(result) => format!("{fastest}. {}", capitalize(&result)),
             None => fastest,
         })
     }
@@ -151,8 +151,7 @@ impl<'a> Contest<'a> {
             return format!("{advice}: it reaches {goal} in {}{tie}", time(alone));
         }
         if leaders.rows.len() > 1 {
-            let is_close = leaders.rows.iter().all(|row| is_as_fast(&row));
-            let reason = if is_close { "" } else { ", because their confidence intervals overlap" };
+            let reason = reason_for_tie(&leaders.rows);
             return format!("{} tie in reaching {goal}{reason}", self.with_times(&leaders.rows));
         }
         let alone = self.options.iter().find(|row| row.mode.is_baseline && row.always_reached_target());
@@ -197,9 +196,12 @@ impl<'a> Contest<'a> {
         };
         let mut sentences = Vec::from_iter(sometimes.iter().map(describe));
         if !never.is_empty() {
-            let verb = if never.len() == 1 { "does" } else { "do" };
+            let verb =
+                if never.len() == 1 { "does not reach it, and ends" } else { "do not reach it, and end" };
             let names = join_list(&Vec::from_iter(never.iter().map(|row| self.name(row))));
-            sentences.push(format!("{names} {verb} not reach it"));
+            let results =
+                never.iter().map(|row| self.result(row).unwrap_or_else(|| "an unknown value".to_owned()));
+            sentences.push(format!("{names} {verb} at {}", join_list(&Vec::from_iter(results))));
         }
         sentences
     }
@@ -295,7 +297,18 @@ fn explain(comparison: &Comparison, all: &[Series], contenders: &[usize]) -> Vec
         let name = if varies_workers { on_workers(breakdown.row) } else { breakdown.row.label.clone() };
         sentence(format!("{name} {}", Vec::from_iter(causes).join(", and ")))
     };
-    explained.iter().map(describe).collect()
+    let contending = breakdowns(comparison, all).into_iter().filter(|it| contenders.contains(&it.row.index));
+    let fastest =
+        contending.filter(|it| it.time().is_some()).min_by(|a, b| seconds(a.row).total_cmp(&seconds(b.row)));
+    let doubt =
+        fastest.and_then(|it| Some(sentence(format!("{} {}", it.row.label, it.describe_excess_speedup()?))));
+    doubt.into_iter().chain(explained.iter().map(describe)).collect()
+}
+
+/// A clause for a tie whose means are far apart. The rows are sorted by time.
+fn reason_for_tie(rows: &[&Series]) -> &'static str {
+    let is_close = rows.iter().all(|row| seconds(row) <= seconds(rows[0]) * (1.0 + COST_MARGIN));
+    if is_close { "" } else { ", because their confidence intervals overlap" }
 }
 
 fn on_workers(row: &Series) -> String {

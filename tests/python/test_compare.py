@@ -71,10 +71,7 @@ def test_tuned_modes_and_baselines_share_the_budget_and_the_test_set(workspace):
         (16, 16),
         (64, 64),
     ]
-    assert (
-        "batch sizes differ (64 in sync, one worker alone; 16 in fedavg)" in warnings
-        and "untuned" not in warnings
-    )
+    assert "batch sizes differ (64 in sync; 16 in fedavg)" in warnings and "untuned" not in warnings
     for mode in modes.values():
         assert dict(mode["tuning"]["trials"])[mode["rate"]] == max(
             accuracy or 0 for _, accuracy in mode["tuning"]["trials"]

@@ -82,7 +82,8 @@ def test_rare_positives_show_their_auc_and_a_warning(tmp_path):
 def test_a_comparison_by_auc_keeps_its_accuracy_fields(workspace):
     auc = pytest.approx(write_clicks(workspace))
     done = windlass(
-        workspace, "compare --data clicks --model mlp:1-2 --modes fedavg --clients 2 --epochs 5 --metric auc --out out"
+        workspace,
+        "compare --data clicks --model mlp:1-2 --modes fedavg --clients 2 --epochs 5 --metric auc --out out",
     )
     row, _ = read_csv(workspace, "out/report.csv")
     assert (row["metric"], float(row["end_metric"])) == ("auc", auc) and float(row["end_accuracy"]) > 0.9

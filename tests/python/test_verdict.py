@@ -57,7 +57,7 @@ def sheet(workspace, name="report.csv"):
         (
             "sync",
             "--slow-workers 1 --slow-factor 8",
-            "a straggler (worker 3 computes 8.0",
+            "a straggler (worker 3)",
             "--set sync:backup=1",
         ),
         ("fedavg", "--clients 4 --partition shards:2 --local-steps 28", "on skewed data", "--local-steps 7"),
@@ -80,6 +80,13 @@ def test_the_cause_is_named_and_the_next_step_helps(workspace, row, flags, cause
         assert after["at_target"]["seconds"] < 0.7 * before["at_target"]["seconds"]
     else:
         assert after["at_end"]["accuracy"] > before["at_end"]["accuracy"] + 0.01
+
+
+def test_among_modes_with_the_same_cause_the_step_is_for_the_fastest(workspace):
+    _, report = compare(workspace, f"{CLUSTER} {FAST} --workers 4 --modes sync,async --link-rate 20mbit")
+    assert report["next_step"].startswith("--set async:")
+    _, report = compare(workspace, report["command"].split(" out ")[1] + " " + report["next_step"])
+    assert "differ in push-codec (int8 in async) and pull-codec" in report["warnings"][0]
 
 
 def test_a_model_that_is_too_small_stays_on_one_machine(workspace):
@@ -113,6 +120,12 @@ def test_one_worker_is_trained_once_for_all_link_rates_and_competes_at_each(work
     assert len(list(workspace.path.glob("out/runs/alone-*"))) == 1
     workspace.run(*"windlass report out --vary link-rate --target 0.86 --out again".split())
     assert workspace.json("again/report.json")["verdict"] == report["verdict"]
+
+
+def test_skew_is_measured_for_each_partition_of_a_sweep(workspace):
+    flags = f"{CLUSTER} {FAST} --modes fedavg --epochs 0.02 --local-steps 1 --clients 10 --no-baselines"
+    _, report = compare(workspace, f"{flags} --vary partition=iid,shards:2,dirichlet:10000")
+    assert [mode["is_skewed"] for mode in report["modes"]] == [False, True, False]
 
 
 def test_an_early_target_is_crossed_between_two_close_evaluations(workspace):

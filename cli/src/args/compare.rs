@@ -36,7 +36,7 @@ pub(crate) struct CompareFlags {
     pub(crate) modes: Vec<ModeSpec>,
     /// Report the cost of reaching this test accuracy, or this value of --metric
     ///
-    /// The default is the best value that all converging runs have reached.
+    /// The default is just short of the best value that all converging runs have reached.
     #[arg(long, value_name = "VALUE", value_parser = values::target, allow_negative_numbers = true)]
     pub(crate) target: Option<f64>,
     /// Regular expression that finds the metric in a script's output
@@ -180,7 +180,7 @@ pub(crate) struct ReportFlags {
     pub(crate) out: PathBuf,
     /// Report the cost of reaching this test accuracy, or this value of --metric
     ///
-    /// The default is the best value that all converging runs have reached.
+    /// The default is just short of the best value that all converging runs have reached.
     #[arg(long, value_name = "VALUE", value_parser = values::target, allow_negative_numbers = true)]
     pub(crate) target: Option<f64>,
     /// Metric that ranks the runs: accuracy, logloss, auc, rmse, or one of a script [default: that of the runs]

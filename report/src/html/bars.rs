@@ -59,7 +59,7 @@ pub(crate) fn idle_figure(all: &[Series]) -> Option<Figure> {
     let mut extents = groups.iter().map(|group| extent(group.bars.iter().map(|bar| bar.value)));
     extents.find(|(low, high)| high - low >= DIFFERENCE_MIN_PERCENT)?;
     let caption = "Each bar is one worker, with worker 0 at the top. It shows the fraction of time spent waiting for \
-                   servers or other workers, averaged over seeds. A short bar among long ones is a straggler that the other workers wait for.";
+                   servers or other workers, averaged over seeds. A short bar among long ones is a worker that computes while the others wait.";
     let draw = |canvas: &Canvas| draw_groups(canvas, &groups, "idle time (%)", 100.0);
     Some(Figure::new(
         "Idle time per worker",

@@ -43,7 +43,12 @@ pub(super) fn figure(comparison: &Comparison, all: &[Series]) -> Option<Figure> 
     legend.extend([path_entry("faint", SQUARE, "not split"), path_entry("target", LINE, reference)]);
     let caption = format!(
         "All numbers are relative to {reference}, and lower is better. The parts of a bar are the fractions that the \
-         workers have measured over the whole run. A dash stands for a row that has no exact cost to the target."
+         workers have measured over the whole run.{}",
+        if rows.iter().all(|it| it.time().is_some()) {
+            ""
+        } else {
+            " A dash means that a row has no exact cost to the target."
+        }
     );
     Some(Figure::new("Where the time goes", legend, caption, |canvas| draw(canvas, &rows)))
 }

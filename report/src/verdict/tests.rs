@@ -51,6 +51,18 @@ fn the_answer_is_followed_by_its_causes() {
 }
 
 #[test]
+fn a_speedup_above_the_number_of_workers_is_explained_by_the_single_worker() {
+    assert_eq!(verdict(&with_times([10.0, 20.0, 44.0], &[0.0])).len(), 1);
+    let mut comparison = with_times([10.0, 20.0, 120.0], &[0.0]);
+    assert_says(
+        &comparison,
+        "Sync gains more than its 4 workers can explain: one worker computes 3.0 times as long",
+    );
+    comparison.modes[2].runs[0].at_target.as_mut().unwrap().gradient_evaluations *= 3.0;
+    assert_says(&comparison, "one worker needs 3.0 times the examples, which may be due to chance");
+}
+
+#[test]
 fn times_that_cover_only_a_part_of_a_run_explain_nothing() {
     let mut comparison = with_times([30.0, 20.0, 10.0], &[0.0]);
     comparison.modes[0].runs[0].time_split = Some(TimeSplit { compute_s: 1.0, network_s: 9.0, wait_s: 0.0 });
@@ -68,7 +80,7 @@ fn a_row_that_misses_the_target_with_some_seeds_cannot_win() {
     assert_says(&comparison, "Use async: ");
     assert_says(&comparison, "Sync reaches it with only 2 of 3 seeds.");
     comparison.modes[0].runs.iter_mut().for_each(|run| run.at_target = None);
-    assert_says(&comparison, "Sync does not reach it.");
+    assert_says(&comparison, "Sync does not reach it, and ends at 98.00%.");
     assert_says(&comparison, "Sync needs more than 4.8 times the examples");
 }
 

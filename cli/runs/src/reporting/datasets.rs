@@ -17,8 +17,8 @@ pub(super) struct Datasets {
     last: Option<(Key, Result<Scorer, String>)>,
 }
 
-/// The model, the path and the fingerprint.
-type Key = [String; 3];
+/// The model, the path, the fingerprint and the partition.
+type Key = [String; 4];
 
 impl Datasets {
     pub(super) fn new(copy: Option<PathBuf>) -> Self {
@@ -27,7 +27,8 @@ impl Datasets {
 
     /// The data of a run, or the reason why it is not available.
     pub(super) fn of(&mut self, plan: &Plan) -> Result<&Scorer, &str> {
-        let key = [&plan.model.name, &plan.data.path, &plan.data.fingerprint].map(String::clone);
+        let partition = format!("{} for {}", plan.clients.partition, plan.clients.count);
+        let key = [&plan.model.name, &plan.data.path, &plan.data.fingerprint, &partition].map(String::clone);
         if self.last.as_ref().is_none_or(|(last, _)| *last != key) {
             self.last = Some((key, self.load(plan)));
         }

@@ -43,9 +43,7 @@ const EMULATED: [&str; 8] = [
 /// The name of the row of the single worker. No other row can have it, because of its spaces.
 pub const SINGLE_WORKER: &str = "one worker alone";
 /// The settings that the single worker need not share with the modes.
-const OF_SEVERAL_WORKERS: [&str; 20] = [
-    "batch-size",
-    "optimizer",
+const OF_SEVERAL_WORKERS: [&str; 18] = [
     "client-dropout",
     "replicas",
     "server-nodes",
