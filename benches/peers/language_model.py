@@ -3,7 +3,7 @@
     PATH="$PWD/target/python/bin:$PATH" python benches/peers/language_model.py runs/language-model
 
 Each host is a network namespace with an sshd and a rate-limited link. This requires root, and the environment
-that `scripts/test.sh --ci python` creates. It takes about 10 minutes on two cores.
+that `scripts/test.sh --ci python` creates. It takes about 20 minutes on two cores.
 """
 
 import argparse

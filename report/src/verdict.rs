@@ -54,21 +54,26 @@ struct Contest<'a> {
     comparison: &'a Comparison,
     metric: Metric,
     rows: Vec<&'a Series<'a>>,
+    /// In a sweep over workers, the rows that are as fast as any, but are not the best size of their mode.
+    tied_sizes: Vec<&'a Series<'a>>,
     /// The rows that can be recommended. Data that is only trained on in federated modes may be impossible to pool.
     options: Vec<&'a Series<'a>>,
 }
 
 impl<'a> Contest<'a> {
     fn new(comparison: &'a Comparison, mut rows: Vec<&'a Series<'a>>) -> Self {
-        let metric = comparison.shown_metric();
+        let (metric, mut tied_sizes) = (comparison.shown_metric(), Vec::new());
         if comparison.sweep.as_ref().is_some_and(Sweep::varies_workers) {
+            tied_sizes = Leaders::by_time(&rows).rows;
             rows = best_sizes(&rows, &metric);
+            tied_sizes
+                .retain(|tied| !tied.has_upper_bound() && rows.iter().all(|row| row.index != tied.index));
         }
         let is_federated = |row: &&Series| row.mode.clients.is_some();
         let can_pool =
             !rows.iter().any(is_federated) || rows.iter().any(|it| !it.mode.is_baseline && !is_federated(it));
         let options = rows.iter().copied().filter(|row| can_pool || !row.mode.is_baseline).collect();
-        Self { comparison, metric, rows, options }
+        Self { comparison, metric, rows, tied_sizes, options }
     }
 
     fn answer(&self) -> Option<String> {
@@ -79,6 +84,9 @@ impl<'a> Contest<'a> {
         let goal = describe_goal(&self.comparison.metric, target, self.comparison.evaluated_on.label());
         let leaders = Leaders::by_time(&self.options);
         let mut sentences = vec![self.recommend(&leaders, &goal)];
+        if !self.tied_sizes.is_empty() {
+            sentences.push(format!("that is a tie with {}", self.with_times(&self.tied_sizes)));
+        }
         sentences.extend(self.describe_times_of_others(&leaders));
         if !leaders.rows.is_empty() || self.rows.iter().any(|row| !row.costs_at_target().is_empty()) {
             sentences.extend(self.describe_misses());

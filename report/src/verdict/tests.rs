@@ -154,7 +154,8 @@ fn a_sweep_over_workers_has_one_answer_and_any_other_has_one_for_each_value() {
     }
     assert_says(
         &comparison,
-        "Use async on 4 workers: it reaches 97% test accuracy in 10.5 s. Sync on 4 workers needs 20.0 s.",
+        "Use async on 4 workers: it reaches 97% test accuracy in 10.5 s. That is a tie with async on 8 workers (10.0 s). \
+         Sync on 4 workers needs 20.0 s.",
     );
     comparison.sweep.as_mut().unwrap().flag = "servers".into();
     assert_says(&comparison, "At servers=2, async is the fastest (30.0 s)");
