@@ -161,7 +161,8 @@ def test_figures_can_be_saved_and_numbers_keep_their_labels_on_a_phone(workspace
     page.goto((workspace.path / "out/report.html").as_uri())
     assert layout_problems(page) == []
     unlabeled = """cells => cells.filter(cell => cell.textContent).filter(cell =>
-        getComputedStyle(cell, "::before").content.length < 3 || cell.getBoundingClientRect().right > 400).length"""
+        getComputedStyle(cell, "::before").content.length < 3
+        || cell.getBoundingClientRect().right > 400).length"""
     assert page.locator("td").evaluate_all(unlabeled) == 0
     links = page.locator("figure a").all()
     assert len(links) == page.locator("figure").count() > 3
