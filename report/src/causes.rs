@@ -218,7 +218,12 @@ impl Breakdown<'_> {
     }
 
     fn describe_examples(&self) -> String {
-        let of = self.reference.filter(|it| !it.mode.is_baseline).map(|it| format!(" of {}", it.full_name));
+        let of = self.reference.filter(|it| !it.mode.is_baseline).map(|it| {
+            format!(
+                " of {}",
+                if it.mode.sweep_value == self.row.mode.sweep_value { &it.full_name } else { &it.label }
+            )
+        });
         let of = of.unwrap_or_default();
         let so_far =
             |run: &RunResult| Some(run.at_target.as_ref().or(run.at_end.as_ref())?.gradient_evaluations);

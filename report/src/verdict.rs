@@ -38,7 +38,9 @@ pub(crate) fn verdict(comparison: &Comparison) -> Vec<String> {
                 }
                 None => contest.answer(),
             });
-            contenders.extend(contest.rows.iter().map(|row| row.index));
+            if contest.describe_cost_of_privacy().is_none() {
+                contenders.extend(contest.rows.iter().map(|row| row.index));
+            }
         }
         paragraphs.extend(explain(comparison, &all, &contenders));
         paragraphs.extend(describe_winners(&all).filter(|_| comparison.sweep.is_none()));
