@@ -119,4 +119,4 @@ def test_recommenders_are_compared_by_rmse_in_the_modes_that_have_tables(workspa
     assert "RMSE" in windlass(workspace, "compare --model mf:2 --data a.csv --epochs 30 --out out").stdout
     errors = [workspace.summary(run)["test_rmse"] for run in workspace.path.glob("out/runs/*")]
     # Predicting the mean has an RMSE of 0.5.
-    assert len(errors) == 3 and max(errors) < 0.3
+    assert len(errors) == 4 and max(errors) < 0.3

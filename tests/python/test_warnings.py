@@ -321,8 +321,7 @@ def test_arrays(workspace, start, flags, warning):
         ("--workers 3", None),
         ("--clients 100", None),
         ("--clients 70 --partition dirichlet:1 --validation 1000", "omits 60 of the 59000 examples"),
-        ("--clients 10", "selects one of the 10 clients"),
-        ("--clients 10 --fraction 0.1", None),
+        ("--clients 10", None),
         ("--evaluate-every 5000", "`--evaluate-every 5000` counts rounds, and the run has only 20 rounds"),
     ],
 )

@@ -66,10 +66,11 @@ impl Data {
     }
 
     /// The plan of each row with its first seed.
-    /// The plans of the modes, without that of the single worker.
+    /// The plans of all rows, except that of a built-in model's single worker.
     fn plans(&self, flags: &str) -> Vec<Plan> {
         let mut setup = self.setup(flags).unwrap_or_else(|failure| panic!("{flags}: {failure}"));
-        setup.candidates.retain(|candidate| !candidate.is_baseline);
+        let is_script = setup.is_script();
+        setup.candidates.retain(|candidate| is_script || !candidate.is_baseline);
         runs(&setup).iter().map(plan).collect()
     }
 
