@@ -124,7 +124,7 @@ impl Row {
     /// # Errors
     /// If a file cannot be written.
     pub fn annotate(&self, run: &RunRecord) -> Outcome<()> {
-        if self.is_named || self.name == SINGLE_WORKER {
+        if (self.is_named || self.name == SINGLE_WORKER) && run.row_name().as_ref() != Some(&self.name) {
             run.save_row_name(&self.name)?;
         }
         self.tuning.iter().try_for_each(|tuning| run.save_tuning(tuning))
