@@ -100,7 +100,7 @@ fn a_comparison_is_complete_and_repeats_no_run() {
     assert_eq!(rows(&report(&out)).len(), 15);
 
     // Other settings get runs of their own, and the earlier ones remain available.
-    let other = compare(&format!("{} 1", modes.replace("--epochs 1", "--epochs 0.8")), &out);
+    let other = compare(&format!("{} 1", modes.replace("--epochs 1", "--epochs 2")), &out);
     assert!(!other.stderr.contains("(cached)") && out.join("runs/sync-0.1-1.2/model.safetensors").exists());
     let last = written(&out.join("runs"));
     assert!(after.iter().all(|(file, time)| last[file] == *time), "finished runs are untouched");
