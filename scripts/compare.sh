@@ -23,7 +23,9 @@ compare() {
     # With eight workers, each has the data of one client, so every mode sees the same skew.
     set -- --out "runs/compare-$experiment" --model mlp:784-64-10 --clients 8 --local-steps 10 --lr auto "$@"
     while (($#)); do
-        [[ " ${given[*]:-} " == *" $1"[\ =]* ]] || flags+=("$1" "$2")
+        # A fixed learning rate leaves nothing to tune.
+        [[ " ${given[*]:-} " == *" $1"[\ =]* || $1 == --grid-epochs && " ${given[*]:-} " == *" --lr"[\ =]* ]] ||
+            flags+=("$1" "$2")
         shift 2
     done
     "$target/release/windlass" compare "${flags[@]}" ${given[@]+"${given[@]}"}

@@ -231,7 +231,7 @@ def test_modes_are_compared_by_auc(workspace):
     report = windlass(workspace, f"compare --data clicks/ --model logistic {flags}").stdout
     assert "AUC" in report and "dense variable" in " ".join(report.split())
     runs = [path.parent for path in workspace.path.glob("out/runs/*/summary.json")]
-    assert len(runs) == 3 and all(workspace.summary(run)["test_auc"] > 0.6 for run in runs)
+    assert len(runs) == 4 and all(workspace.summary(run)["test_auc"] > 0.6 for run in runs)
 
 
 @pytest.mark.parametrize(

@@ -188,7 +188,7 @@ def test_a_comparison_continues_without_repeating_a_finished_run(network, fault)
     network.laptop.write(
         {"train.py": SCRIPT.replace("step > 5 and", "windlass.world_size() == 3 and step > 5 and")}
     )
-    command = f"compare --modes named=sync --vary workers=2,3 --out out {PYTHON}"
+    command = f"compare --no-baselines --modes named=sync --vary workers=2,3 --out out {PYTHON}"
     process = start_slowly(network, command)
     process.until(lambda: process.output.count("training\n") == 2)
     if fault in VMS:

@@ -37,7 +37,7 @@ def test_a_detached_comparison_outlives_its_command_and_has_the_model_of_an_atta
     assert not (network.home / "out").exists()
 
     done = network.start(command).finish()
-    assert done.stdout.count("training\n") == 2 and "Summary" in done.stdout
+    assert done.stdout.count("training\n") == 2 and "Report: out/report.html" in done.stdout
     assert (network.home / "out/report.html").exists()
     assert not list(network.vms[0].home.glob(".windlass/.jobs/*"))
     network.start(f"train --name attached {PYTHON}").finish()

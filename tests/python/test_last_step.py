@@ -227,7 +227,9 @@ def test_the_report_has_a_final_value_only_for_the_final_model(workspace):
         mode["name"]: mode["runs"][0]["at_end"]["loss"] for mode in workspace.json("out/report.json")["modes"]
     }
     assert ends == {"async": -48, "diloco": None}
-    assert "diloco with no final value" in " ".join(output.split())
+    assert "In diloco, the last evaluation on rank 0 was not that of the final model" in " ".join(
+        output.split()
+    )
 
 
 LOOPS = """

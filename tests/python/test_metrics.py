@@ -64,7 +64,8 @@ def test_rare_positives_show_their_auc_and_a_warning(tmp_path):
         assert (summary["metric"], summary["test_auc"]) == ("accuracy", pytest.approx(auc))
         assert f"test AUC {auc:.4f}" in " ".join(done.stdout.split())
         assert 'always predicts the majority class "0"' in done.stderr
-        report = windlass(workspace, "report runs --out out").stdout
+        windlass(workspace, "report runs --out out")
+        report = (workspace.path / "out/report.html").read_text()
         assert f"{auc:.4f}" in report and "learned nothing" not in report
         assert workspace.api("a")["evaluations"][-1]["metrics"] == {"auc": pytest.approx(auc)}
         for page in workspace.get("").decode(), workspace.get("runs/a").decode():
@@ -83,7 +84,7 @@ def test_a_comparison_by_auc_keeps_its_accuracy_fields(workspace):
     auc = pytest.approx(write_clicks(workspace))
     done = windlass(
         workspace,
-        "compare --data clicks --model mlp:1-2 --modes fedavg --clients 2 --epochs 5 --metric auc --out out",
+        "compare --data clicks --model mlp:1-2 --modes fedavg --clients 3 --epochs 5 --metric auc --out out",
     )
     row, _ = read_csv(workspace, "out/report.csv")
     assert (row["metric"], float(row["end_metric"])) == ("auc", auc) and float(row["end_accuracy"]) > 0.9

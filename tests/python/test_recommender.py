@@ -125,7 +125,7 @@ def test_eval_predict_and_report(workspace, model):
     lines = windlass(workspace, "predict run --data pairs.csv").splitlines()
     expected = [(user, item, model.predict(user, item)) for user, item, _ in TEST]
     np.testing.assert_allclose(np.loadtxt(lines[1:], delimiter=","), expected, atol=1e-4)
-    assert f"{model.rmse(TEST) ** 2:.4f}" in windlass(workspace, "report run --out report")
+    assert f"{model.rmse(TEST):.4f}" in windlass(workspace, "report run --out report")
 
 
 def test_eval_recognizes_the_training_file(workspace, model):

@@ -286,16 +286,17 @@ def test_an_interrupted_sweep_resumes_and_report_gives_the_same_results(workspac
     flags = "--modes sync,async --vary workers=1,3 --epochs 1 --step-time const:20ms --target 0.7"
     sweep = f"compare {blobs.FLAGS} {flags} --out sweep"
     running = workspace.start("windlass", *sweep.split())
-    running.until((workspace.path / "sweep/runs/async-0.1-1-workers-1/plan.toml").exists)
+    running.until((workspace.path / "sweep/runs/async-0.1-1-workers-3/plan.toml").exists)
     running.send_signal(signal.SIGINT)
     running.finish(130)
     resumed = windlass(workspace, sweep)
-    assert "run 1 of 4" in resumed.stderr and "(cached)" in resumed.stderr.splitlines()[1]
+    assert "run 1 of 3" in resumed.stderr and "(cached)" in resumed.stderr.splitlines()[1]
     compared, reported = (
         workspace.json("sweep/report.json"),
         report(workspace, "sweep --vary workers --target 0.7"),
     )
     assert compared["sweep"] == reported["sweep"] == {"flag": "workers", "values": ["1", "3"]}
+    reported["modes"].sort(key=lambda mode: mode["is_baseline"])
     assert runs_of(compared) == runs_of(reported)
     with (workspace.path / "sweep/sweep.csv").open() as file:
         rows = {(row["mode"], row["sweep_value"]): row for row in csv.DictReader(file)}
@@ -304,7 +305,7 @@ def test_an_interrupted_sweep_resumes_and_report_gives_the_same_results(workspac
         summary = workspace.summary(f"sweep/runs/{name}")
         return summary["examples"] / (summary["last_step_us"] - summary["started_us"])
 
-    speedup = throughput("async-0.1-1-workers-3") / throughput("async-0.1-1-workers-1")
+    speedup = throughput("async-0.1-1-workers-3") / throughput("alone-0.1-1")
     assert [float(rows["async", "3"][key]) for key in ("speedup", "efficiency")] == pytest.approx(
         [speedup, speedup / 3]
     )

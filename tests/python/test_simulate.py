@@ -167,7 +167,7 @@ def test_a_comparison_measures_one_step_time_and_labels_its_estimates(workspace)
     label = f"estimates for a cluster that was simulated with `--step-time {step_time}`"
     assert len(plans) == 3 and output.count("measuring the step time") == 1
     assert label in output and "too-few-cores" not in output
-    assert label in (workspace.path / "out/report.html").read_text()
+    assert label.replace("`", "<code>", 1).rstrip("`") in (workspace.path / "out/report.html").read_text()
     figures = list(workspace.path.glob("out/figures/*.svg"))
     assert figures and all("Estimate from a simulated cluster" in path.read_text() for path in figures)
     for name in "report.csv", "curves.csv", "sweep.csv":

@@ -40,6 +40,12 @@ def serve_counter(study, flags):
     return study.serve(f"{study.describe(*COUNT, -1, 0)} {flags}")
 
 
+def report_text(study, *arguments):
+    """The text of a new report's page, without its markup."""
+    study.workspace.run("windlass", "report", *arguments, "--out", "report")
+    return re.sub("<[^>]*>", " ", (study.workspace.path / "report/report.html").read_text())
+
+
 def round_of(study, directory, model):
     return round(load_file(study.workspace.path / directory / f"{model}.safetensors")["w"].item())
 
@@ -143,7 +149,7 @@ def test_a_combiner_follows_the_runs_and_passes_on_the_best_model(study):
     study.serve("--run cheap --metric cost:min", is_new=False).finish()
     site.until(lambda: "the run cheap is complete" in site.output)
     assert [round_of(study, f"s0/runs/{name}", "best") for name in ("first", "cheap")] == [1, 2]
-    text = study.workspace.run("windlass", "report", "north", "--metric", "auc", "--out", "report").stdout
+    text = report_text(study, "north", "--metric", "auc")
     assert re.search(r"s0 +first +100 +0.7000 +0.9000 +1", text)
     rejected = study.workspace.run("windlass", "serve", "study", "--run", "x", "--mode", "fedbuff", code=2)
     assert "the combiner north" in rejected.stderr
@@ -172,7 +178,7 @@ def test_a_late_site_with_hard_cases_neither_decides_the_best_model_nor_bends_th
     assert [round_of(study, member, "best") for member in ("study", "easy", "hard")] == [3] * 3
     assert "AUC 0.7600" in server.output
 
-    text = study.workspace.run("windlass", "report", "study", "--out", "report").stdout
+    text = report_text(study, "study")
     assert re.search(r"easy +default +100 +0.8000 +0.9200 +3", text) and "omit the rounds" in text
     (row,) = study.workspace.json("report/report.json")["modes"]
     assert row["name"] == "default"
