@@ -83,11 +83,10 @@ def test_the_cause_is_named_and_the_next_step_helps(workspace, row, flags, cause
 
 
 def test_among_modes_with_the_same_cause_the_step_is_for_the_fastest(workspace):
-    _, report = compare(
-        workspace, f"{CLUSTER} {FAST} --workers 4 --modes sync,async --link-rate 20mbit --lr 0.1"
-    )
+    flags = f"{CLUSTER} {FAST} --workers 4 --modes sync,async --link-rate 20mbit --lr 0.1"
+    _, report = compare(workspace, flags)
     assert report["next_step"].startswith("--set async:")
-    _, report = compare(workspace, report["command"].split(" out ")[1] + " " + report["next_step"])
+    _, report = compare(workspace, f"{flags} {report['next_step']}")
     assert "differ in push-codec (int8 in async) and pull-codec" in report["warnings"][0]
 
 
