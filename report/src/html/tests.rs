@@ -34,6 +34,9 @@ fn one_to_twelve_modes_can_be_drawn() {
         let page = html(&comparison);
         assert_valid_page(&page);
         assert!(comparison.modes.iter().all(|mode| page.contains(&mode.name)));
+        for title in ["vs. time", "vs. examples processed", "vs. network traffic"] {
+            assert_eq!(page.contains(&format!("Accuracy {title}</h3>")), modes > 0, "{title}, {modes} modes");
+        }
         assert_eq!(page.matches("<figure>").count(), page.matches("Save as SVG").count());
     }
 }
