@@ -16,7 +16,10 @@ use std::process::ExitCode;
 use std::time::SystemTime;
 
 use windlass_common::problem::Problem;
-use windlass_process::sanitize_for_terminal;
+use windlass_process::{ExitingAllocator, sanitize_for_terminal};
+
+#[global_allocator]
+static ALLOCATOR: ExitingAllocator = ExitingAllocator;
 
 fn main() -> ExitCode {
     let started = SystemTime::now();
@@ -24,6 +27,7 @@ fn main() -> ExitCode {
     let (command, given) = parsed.unwrap_or_else(|error| exit_with(&error));
     windlass_process::start_log("warn");
     config::mnist::provide();
+    launcher::limit_tables_to_memory();
     windlass_process::raise_open_files_limit();
     windlass_process::report(commands::run(command, given, started))
 }

@@ -222,7 +222,7 @@ def test_classes_that_look_accidental_get_a_warning(workspace, windlass):
     table = "color,size,target\n" + "red,S,True\nblue,L,False\n" * 20
     for text, warning in (
         ("North school,class,5B\n" + table, 'line 2: the class "size" occurs only once'),
-        (table + "red,S,TRUE\n" * 2, 'line 42: "TRUE" and "True" are different classes'),
+        (table + "red,S,True.\n" * 2, 'line 42: "True." and "True" are different classes'),
     ):
         (workspace.path / "data.csv").write_text(text)
         assert warning in windlass("plan --data data.csv").stderr
@@ -255,8 +255,10 @@ def test_init_from_warns_if_other_rows_are_held_out(save, windlass):
     save(customers()[:500])
     save(customers(), "grown.csv")
     windlass("train --data data.csv --epochs 1 --run-dir run")
-    for file, warns in ("data.csv", False), ("grown.csv", True):
-        assert ("too good" in windlass(f"train --init-from run --data {file} --epochs 1").stderr) == warns
+    for flags, warns in ("data.csv", False), ("grown.csv", False), ("grown.csv --validation 50", True):
+        assert ("too good" in windlass(f"train --init-from run --data {flags} --epochs 1").stderr) == warns
+    windlass("train --data data.csv --test-data grown.csv --epochs 1 --run-dir whole")
+    assert "too good" in windlass("train --init-from whole --data data.csv --epochs 1").stderr
 
 
 def test_defaults_that_may_not_suit_a_table_are_pointed_out(save, windlass):

@@ -111,7 +111,7 @@ def test_row_numbers_and_unscaled_values_are_pointed_out(workspace):
     errors = windlass(workspace, "plan --data a.csv --model logistic").stderr
     assert re.findall("column (.*) looks like a row number", errors) == ["n"]
     write(workspace.path / "a.svm", "", " ", [(y, f"{i}:{u}") for u, i, y in ROWS])
-    assert "not scaled" in windlass(workspace, "plan --data a.svm --model fm:2").stderr
+    assert "scaling the values of 5 features" in windlass(workspace, "plan --data a.svm --model fm:2").stderr
 
 
 def test_recommenders_are_compared_by_rmse_in_the_modes_that_have_tables(workspace):

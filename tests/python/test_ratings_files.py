@@ -86,7 +86,7 @@ def test_a_malformed_file_is_rejected_with_a_hint(workspace, text, problem):
         ("train --model mf:4 --mode fedavg", "local steps"),
         ("train --model mf:4 --mode softsync", "softsync"),
         ("train --model mf:4 --push-codec int8", "--push-codec"),
-        ("train --model mf:4 --workers 51", "cannot share 50 training ratings"),
+        ("train --model mf:4 --workers 61", "61 workers cannot share"),
         ("train --model mf:4 --item-column film", 'no item column "film"'),
         ("train --model mf:4 --item-column 1", "different columns"),
         ("bench machine --model mf:4", "built-in classifier"),

@@ -5,6 +5,7 @@ import csv
 import gzip
 import json
 import lzma
+import tomllib
 
 import pytest
 from workspace import requires
@@ -59,9 +60,10 @@ def test_every_variant_gives_the_same_model_and_the_same_evaluation(workspace, f
         assert ("skipped 5 rows without a label" in errors) == (data == "unlabeled.csv")
         assert result_of(workspace, str(run)) == result_of(workspace, "0")
         # The training data stands for its test set, however it is stored.
+        held_out = 240 - tomllib.loads((workspace.path / "0/plan.toml").read_text())["data"]["train_examples"]
         for command in f"eval {run} --json", f"eval 0 --json --data {data}":
             found = json.loads(windlass(workspace, command).stdout)
-            assert found["same_data"] and found["examples"] == 40
+            assert found["same_data"] and found["examples"] == held_out
             assert found["test_loss"] == pytest.approx(workspace.summary("0")["test_loss"])
     for data in "parts", "quoted.csv", "<(cat plain.csv)":
         assert windlass(workspace, f"predict 0 --data {data}").stdout == result_of(workspace, "0")[1]

@@ -69,7 +69,7 @@ pub(crate) struct DataFlags {
     /// --partition own. Put a value that contains a comma in double quotes, as in a CSV file.
     #[arg(long, value_name = "COLUMN=VALUE,...", value_parser = values::categories)]
     pub(crate) categories: Vec<(String, Vec<String>)>,
-    /// How to scale CSV features [default: auto; none for a custom model]
+    /// How to scale the features of a table [default: auto; none for a custom model]
     #[arg(long, value_enum, value_name = "METHOD")]
     pub(crate) scale: Option<ScaleFlag>,
     /// How to handle missing values in numeric and boolean CSV columns

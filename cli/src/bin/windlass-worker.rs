@@ -11,7 +11,9 @@ use clap::Parser;
 use windlass_checkpoint::write_model;
 use windlass_common::duration;
 use windlass_common::exit::{self, Exit};
-use windlass_process::{Failure, OrExit, configure_process, interrupted, log_to_stderr, report};
+use windlass_process::{
+    ExitingAllocator, Failure, OrExit, configure_process, interrupted, log_to_stderr, report,
+};
 use windlass_transport::Identity;
 use windlass_worker::client::{JoinOptions, Timeouts};
 use windlass_worker::data::SiteDataOptions;
@@ -53,6 +55,9 @@ struct Flags {
     #[arg(long, hide = true, conflicts_with = "out")]
     validate_only: bool,
 }
+
+#[global_allocator]
+static ALLOCATOR: ExitingAllocator = ExitingAllocator;
 
 fn main() -> ExitCode {
     configure_process();

@@ -1,7 +1,7 @@
 //! Implements `windlass eval`, which evaluates a trained model on test data.
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use serde_json::{Value, json};
 use windlass_common::metric::{AUC, RMSE};
@@ -10,7 +10,7 @@ use windlass_process::{Failure, Outcome, print, remark_once};
 use windlass_runs::evaluation::family::{Rows, SavedModel, TestResults};
 use windlass_runs::evaluation::{dataset, load_model};
 use windlass_runs::run_dir::{BEST_FILE, model_file, selects_on_test_set};
-use windlass_worker::data::TextFiles;
+use windlass_worker::data::{ReadRules, TableFile, TextFiles};
 use windlass_worker::models::EvalMetrics;
 
 use crate::args::EvalFlags;
@@ -76,20 +76,21 @@ fn evaluate(model: &dyn SavedModel, plan: &Plan, path: Option<&Path>) -> Outcome
 /// Whether the files to evaluate on are among the run's training files, or among those of its copy at `path`.
 fn includes_training_rows(plan: &Plan, path: &Path, is_copy: bool) -> bool {
     let data = if is_copy { path } else { Path::new(&plan.data.path) };
-    let Ok(Some(files)) = TextFiles::find(data, dataset::test_path(plan)) else { return false };
-    includes_any(path, &files.train)
+    let Ok(Some(files)) = TextFiles::of_plan(data, plan) else { return false };
+    includes_any(plan, path, &files.train)
 }
 
 /// Whether the files to evaluate on are among the run's test files.
 fn is_test_data(plan: &Plan, path: &Path) -> bool {
-    let files = TextFiles::find(Path::new(&plan.data.path), dataset::test_path(plan));
-    files.is_ok_and(|files| files.is_some_and(|files| includes_any(path, &files.test)))
+    let files = TextFiles::of_plan(Path::new(&plan.data.path), plan);
+    files.is_ok_and(|files| files.is_some_and(|files| includes_any(plan, path, &files.test)))
 }
 
-fn includes_any(path: &Path, files: &[PathBuf]) -> bool {
-    let resolved = |file: &PathBuf| file.canonicalize().unwrap_or_else(|_| file.clone());
+fn includes_any(plan: &Plan, path: &Path, files: &[TableFile]) -> bool {
+    let resolved = |file: &TableFile| file.canonicalize().unwrap_or_else(|_| file.to_path_buf());
     let files = BTreeSet::from_iter(files.iter().map(resolved));
-    TextFiles::of_test(path).is_ok_and(|given| given.iter().any(|file| files.contains(&resolved(file))))
+    TextFiles::of_test(path, ReadRules::of(plan))
+        .is_ok_and(|given| given.iter().any(|file| files.contains(&resolved(file))))
 }
 
 fn to_json(

@@ -1,7 +1,6 @@
 //! Implements `windlass recommend`, which ranks the items that a user has not rated.
 
 use std::collections::{HashMap, HashSet};
-use std::path::PathBuf;
 
 use serde_json::{Value, json};
 use windlass_common::exit::Exit;
@@ -11,8 +10,8 @@ use windlass_report::csv_row;
 use windlass_runs::evaluation::dataset;
 use windlass_runs::evaluation::recommender::{Recommender, columns_in, note_columns};
 use windlass_runs::run_dir::model_file;
-use windlass_worker::data::DataError;
 use windlass_worker::data::ratings::{RatingReader, for_each_part, key_of, rating_files};
+use windlass_worker::data::{DataError, ReadRules, TableFile};
 
 use crate::args::RecommendFlags;
 use crate::ui::format::rating;
@@ -29,12 +28,14 @@ pub(super) fn run(flags: &RecommendFlags) -> Outcome<()> {
         return Err(Failure::new(Exit::Input, message)
             .with_hint("train one with `windlass train --model mf:20 --data ratings.csv`"));
     };
-    let (model, user) = (Recommender::load(&file, &plan, schema.scale)?, key_of(flags.user.trim()));
+    let rules = ReadRules::of(&plan);
+    let (model, user) = (Recommender::load(&file, &plan, schema.scale)?, key_of(flags.user.trim(), rules));
     if model.users.get(user).is_none() {
         return Err(Failure::new(Exit::Input, format!("the model has not been trained on any rating by the user {:?}", flags.user))
             .with_hint("spell the id as in the ratings file; a user whose ratings were all held out for testing is also unknown"));
     }
-    let files = rating_files(dataset::locate(&plan, flags.data.as_deref())?, schema).or_exit(Exit::Input)?;
+    let files =
+        rating_files(dataset::locate(&plan, flags.data.as_deref())?, schema, rules).or_exit(Exit::Input)?;
     let mut catalog = Catalog::default();
     catalog.read(&files.train, &plan, user).or_exit(Exit::Input)?;
     match files.test.first() {
@@ -68,7 +69,7 @@ struct Catalog {
 }
 
 impl Catalog {
-    fn read(&mut self, files: &[PathBuf], plan: &Plan, user: u64) -> Result<(), DataError> {
+    fn read(&mut self, files: &[TableFile], plan: &Plan, user: u64) -> Result<(), DataError> {
         let columns = columns_in(&files[0], plan, remark_once);
         let is_unusual =
             |reader: &RatingReader<'_>| columns != RatingColumns::default() || !reader.has_header();
@@ -81,8 +82,8 @@ impl Catalog {
         let has_ratings = RatingReader::open(&files[0], &columns).is_ok();
         for_each_part(files, &columns, has_ratings, |reader| {
             while let Some(row) = reader.next_row()? {
-                let item = key_of(&row.item);
-                self.rated.extend((key_of(&row.user) == user).then_some(item));
+                let item = key_of(&row.item, ReadRules::of(plan));
+                self.rated.extend((key_of(&row.user, ReadRules::of(plan)) == user).then_some(item));
                 self.ids.entry(item).or_insert_with(|| row.item.into_owned());
             }
             Ok(())

@@ -5,14 +5,16 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use windlass_common::exit::Exit;
-use windlass_common::plan::{EVALUATE_AT_ENDS, EVALUATE_NEVER, Fedavg, Goal, KEEP_ALL, Mode, Plan};
+use windlass_common::plan::{
+    EVALUATE_AT_ENDS, EVALUATE_NEVER, Fedavg, Goal, HashedSchema, KEEP_ALL, Mode, Plan,
+};
 use windlass_process::warning_names::with_name;
 use windlass_process::{Failure, OrExit, Outcome, remark_once, shell};
 use windlass_runs::evaluation::dataset::is_built_in;
 use windlass_runs::evaluation::family::RunData;
-use windlass_runs::evaluation::load_data;
+use windlass_runs::evaluation::{SAMPLE_ROWS_MAX, load_data};
 use windlass_runs::run_dir::{MODEL_FILE, PLAN_FILE, read_plan};
-use windlass_worker::data;
+use windlass_worker::data::{self, TextFiles};
 
 use super::budget::{EVALUATIONS_PER_EPOCH, warn_if_never_evaluated};
 use super::model_spec::ModelSpec;
@@ -183,16 +185,40 @@ impl RunConfig {
         file.filter(|file| file.exists()).map(|file| read_plan(&file)).transpose()
     }
 
-    /// Warns if the test set is held out of other data than that of the initial run, because the split then differs.
+    /// Whether the run continues a comparison or a model whose table was read by the earlier rules.
+    pub(super) fn continues_legacy_tables(&self) -> bool {
+        let initial = self.initial_plan().ok().flatten();
+        self.legacy_tables
+            || initial.is_some_and(|initial| initial.has_legacy_tables() && initial.trains_on_rows())
+    }
+
+    /// Warns if the run holds out rows by another rule than the initial run, which may have trained on them.
     pub(super) fn warn_if_split_differs(&self, plan: &Plan, remedy: &str) {
-        if let Ok(Some(initial)) = self.initial_plan()
-            && !plan.data.fingerprint.is_empty()
-            && initial.data.fingerprint != plan.data.fingerprint
+        let Ok(Some(initial)) = self.initial_plan() else { return };
+        let test_fraction = |plan: &Plan| {
+            let is_capped = |hashed: &&HashedSchema| hashed.test_rows == SAMPLE_ROWS_MAX as u64;
+            plan.hashed()
+                .filter(is_capped)
+                .map_or(1.0, |hashed| hashed.test_rows as f64 / hashed.rows() as f64)
+        };
+        let has_test_files = |files: Option<TextFiles>| files.is_some_and(|files| !files.test.is_empty());
+        let reason = if plan.has_legacy_tables() && initial.data.fingerprint != plan.data.fingerprint {
+            "is from an earlier version, which held out rows by their position in other data"
+        } else if initial.test_path().is_some()
+            || TextFiles::of_plan(initial.data.path.as_ref(), &initial).is_ok_and(has_test_files)
         {
+            "had a separate test set"
+        } else if plan.data.validation > initial.data.validation
+            || test_fraction(plan) > test_fraction(&initial)
+        {
+            "held out a smaller fraction of its rows"
+        } else {
+            return;
+        };
+        if !plan.data.fingerprint.is_empty() {
             remark_once(&format!(
-                "warning: the training data differs from that of the `--init-from` run, so other rows are \
-                 held out for testing; if that run trained on some of them, the test results will be too \
-                 good [test-overlap]\n\
+                "warning: the `--init-from` run {reason}; if it trained on rows that are now held out, the test \
+                 results will be too good [test-overlap]\n\
                  hint: {remedy}"
             ));
         }

@@ -92,8 +92,7 @@ impl RunConfig {
         Self::note_omitted_examples(plan, examples);
         plan.data.path = utf8(&path)?;
         plan.data.fingerprint = if is_private { String::new() } else { dataset::fingerprint(&loaded) };
-        if TextFiles::find(&path, dataset::test_path(plan))
-            .is_ok_and(|files| files.is_some_and(|files| files.test.is_empty()))
+        if TextFiles::of_plan(&path, plan).is_ok_and(|files| files.is_some_and(|files| files.test.is_empty()))
         {
             self.warn_if_split_differs(
                 plan,

@@ -3,13 +3,14 @@
 use std::path::Path;
 
 use windlass_common::exit::Exit;
-use windlass_common::plan::{HashedSchema, Partition, Plan};
+use windlass_common::plan::{HashedSchema, Partition, Plan, RowList};
 use windlass_process::{Failure, OrExit, Outcome, remark_once, shell};
 use windlass_runs::evaluation::SAMPLE_ROWS_MAX;
 use windlass_runs::evaluation::memo::Memo;
 use windlass_worker::data::hashed::{LabelKind, Scan, digest, scan};
 use windlass_worker::data::{
-    ColumnKind, DataError, Extent, FileKind, Hashing, InferredColumn, TextFiles, preview_names,
+    ColumnKind, DataError, Extent, FileKind, Hashing, InferredColumn, ReadRules, TEST_ONE_IN, TextFiles,
+    preview_names,
 };
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -18,23 +19,22 @@ use super::table::{Table, list, note_if_named_like_ids, note_row_number, select_
 use crate::args::{Flag, ScaleFlag, Task};
 use crate::ui::format::{pluralize, with_commas};
 
-/// Without a test file, one row in this many is held out, up to a limit.
-const TEST_ONE_IN: u64 = 6;
+/// The plan lists the rows of `--validation`, and has a limited size.
+const VALIDATION_MAX: u64 = 2_000_000;
 /// The number of features in a worker's shuffle buffer. Each takes 12 bytes.
 const SHUFFLE_FEATURES: u64 = 1 << 20;
-/// LIBSVM values are not scaled, and the default learning rate suits those up to about this size.
-/// A factorization machine multiplies two of them.
-const VALUE_MAX: f32 = 20.0;
 /// The flags that need a table with columns.
-const COLUMN_FLAGS: [Flag; 6] =
-    [Flag::LabelColumn, Flag::DropColumn, Flag::Categorical, Flag::Missing, Flag::Decimal, Flag::Scale];
+const COLUMN_FLAGS: [Flag; 5] =
+    [Flag::LabelColumn, Flag::DropColumn, Flag::Categorical, Flag::Missing, Flag::Decimal];
 
 impl RunConfig {
     /// Sets the schema, the number of examples and the fingerprint. Returns the mean squared norm of a row's features.
     pub(super) fn scan_hashed_data(&self, plan: &mut Plan, path: &Path) -> Outcome<f64> {
         static SCANS: Memo<Scan> = Memo::new();
         let Some(mut table) = Table::open(plan, path, !self.given.has(Flag::LabelColumn))? else {
-            if let Err(reason @ DataError::Invalid { .. }) = TextFiles::require(path, None) {
+            if let Err(reason @ DataError::Invalid { .. }) =
+                TextFiles::require(path, None, ReadRules::of(plan))
+            {
                 return Err(Failure::of(Exit::Input, reason));
             }
             let message =
@@ -48,8 +48,16 @@ impl RunConfig {
         let is_regression =
             initial.as_ref().map(Plan::is_regression).or(self.task().map(|task| task == Task::Regression));
         let files = &table.files.train;
-        let key = format!("{:?}", (files, &plan.data.label_column, &plan.data.schema, is_regression));
-        let scan = SCANS.get(key, || scan(plan, path, files, is_regression).or_exit(Exit::Input))?;
+        if plan.data.validation > VALIDATION_MAX {
+            return Err(Failure::usage(format!(
+                "`--validation` is over the limit of {VALIDATION_MAX} rows for this model"
+            ))
+            .with_hint("hold out fewer rows, or pass them in a file with `--test-data`"));
+        }
+        let test_max = if table.files.test.is_empty() { SAMPLE_ROWS_MAX } else { 0 };
+        let key = format!("{:?}", (files, &plan.data, is_regression, test_max));
+        let scan =
+            SCANS.get(key, || scan(plan, path, files, is_regression, test_max).or_exit(Exit::Input))?;
         add_labels(plan, path, &scan.labels)?;
         add_rows(plan, path, &scan, table.files.test.is_empty())?;
         let hashed = hashed_mut(plan);
@@ -62,7 +70,10 @@ impl RunConfig {
         if table.files.test.is_empty() {
             self.warn_if_split_differs(plan, "pass `--test-data` with rows that neither run trains on");
         }
-        hashed_mut(plan).digest = digest(plan, files).or_exit(Exit::Input)?;
+        hashed_mut(plan).digest = match plan.has_legacy_tables() {
+            true => digest(plan, files).or_exit(Exit::Input)?,
+            false => scan.digest.clone(),
+        };
         announce(plan, path, &table, &scan);
         let is_scaled =
             plan.hashed().is_some_and(|hashed| hashed.numeric.values().any(|&moments| moments != [0.0, 1.0]));
@@ -191,11 +202,14 @@ fn add_labels(plan: &mut Plan, path: &Path, labels: &LabelKind) -> Outcome<()> {
 }
 
 fn add_rows(plan: &mut Plan, path: &Path, scan: &Scan, holds_out: bool) -> Outcome<()> {
-    let hashed = hashed_mut(plan);
+    let (is_by_position, hashed) = (plan.has_legacy_tables() && holds_out, hashed_mut(plan));
     hashed.files.clone_from(&scan.files);
     hashed.shuffle_rows = SHUFFLE_FEATURES.div_ceil(scan.features_per_row + 1);
-    hashed.test_rows =
-        if holds_out { (hashed.rows() / TEST_ONE_IN).clamp(1, SAMPLE_ROWS_MAX as u64) } else { 0 };
+    [hashed.test_set, hashed.validation_set] = scan.held_out.clone().map(RowList);
+    hashed.test_rows = match is_by_position {
+        true => (hashed.rows() / TEST_ONE_IN).clamp(1, SAMPLE_ROWS_MAX as u64),
+        false => hashed.test_set.0.len() as u64,
+    };
     let (found, sought) = (hashed.rows() - hashed.test_rows, plan.data.validation);
     if sought >= found {
         return Err(DataError::Validation { sought, found: found as usize, source_path: path.to_owned() })
@@ -226,9 +240,15 @@ fn announce(plan: &Plan, path: &Path, table: &Table, scan: &Scan) {
             remark_once(&format!("note: {title}: {}", list(&words)));
         }
     }
+    if hashed.libsvm && !hashed.numeric.is_empty() {
+        let features = pluralize(hashed.numeric.len() as u64, "feature");
+        remark_once(&format!(
+            "note: scaling the values of {features}; to use them as they are, pass `--scale none`"
+        ));
+    }
     // The numbers of n rows have these moments in any order. Pandas and R write them without a name.
     let (middle, spread) = (hashed.rows() as f32 / 2.0, hashed.rows() as f32 / 12_f32.sqrt());
-    for (name, [mean, deviation]) in &scan.numeric {
+    for (name, [mean, deviation]) in scan.numeric.iter().filter(|_| !hashed.libsvm) {
         let is_unnamed = name == "column 1" && table.overview.kind == FileKind::Header;
         if is_unnamed || (mean / middle - 1.0).abs().max((deviation / spread - 1.0).abs()) < 0.01 {
             note_row_number(name);
@@ -239,13 +259,6 @@ fn announce(plan: &Plan, path: &Path, table: &Table, scan: &Scan) {
             "warning: {shown} is sorted by its label, and each worker or client reads only some stretches of \
              it, so the model may be worse [sorted-labels]\n\
              hint: shuffle the rows"
-        ));
-    }
-    if scan.value_max.powi(if plan.model.name.starts_with("fm") { 2 } else { 1 }) > VALUE_MAX {
-        remark_once(&format!(
-            "warning: {shown} has values as large as {}, and LIBSVM values are not scaled [feature-scale]\n\
-             hint: scale them to about 1",
-            scan.value_max
         ));
     }
 }

@@ -194,7 +194,11 @@ impl RunConfig {
                 validation: settings.data.validation,
                 train_examples: 1,
                 fingerprint: String::new(),
-                schema: Schema { test_path: self.test_path()?, ..self.schema() },
+                schema: Schema {
+                    test_path: self.test_path()?,
+                    legacy_tables: self.continues_legacy_tables(),
+                    ..self.schema()
+                },
             },
             model,
         };

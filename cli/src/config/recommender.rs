@@ -12,6 +12,7 @@ use windlass_runs::run_dir::{PLAN_FILE, read_plan};
 use windlass_worker::data::ratings::{
     RatingData, RatingReader, Ratings, TestRatings, rating_files, read_header,
 };
+use windlass_worker::data::{ReadRules, TableFile};
 use windlass_worker::models::MatrixFactorization;
 
 use super::run_config::{LR_FACTOR_MAX, RunConfig, utf8};
@@ -76,7 +77,7 @@ impl RunConfig {
             Failure::usage(format!("the model {} requires `--data`", plan.model.name))
                 .with_hint("pass a file with a user, an item and a rating on each line")
         })?;
-        let files = rating_files(&path, &schema).or_exit(Exit::Input)?;
+        let files = rating_files(&path, &schema, ReadRules::of(plan)).or_exit(Exit::Input)?;
         note_other_files(&files, schema.test_path.as_ref());
         let first = &files.train[0];
         if let Some(initial) = self.initial_plan()? {
@@ -92,7 +93,7 @@ impl RunConfig {
         schema.header = read_header(first, &schema.columns);
         let data = RatingData::load(plan, &schema, &path).or_exit(Exit::Input)?;
         // With validation, a mistake in the test file would otherwise show only after training.
-        if let (TestRatings::File(_, columns), [file, ..]) = (&data.test, &files.test[..]) {
+        if let (TestRatings::Files(_, columns), [file, ..]) = (&data.test, &files.test[..]) {
             note_columns(file, Some(RatingReader::open(file, columns).or_exit(Exit::Input)?), remark_once);
         }
         schema.scale = self.rating_scale(&plan.model, &data.train, &path)?;
@@ -184,7 +185,8 @@ pub(super) fn check_partitions(plan: &Plan) -> Outcome<()> {
 /// Points to the recommender if a file that a classifier has rejected has the columns of ratings.
 pub(super) fn note_if_ratings(path: &Path) {
     if path.is_file()
-        && RatingReader::open(path, &RatingColumns::default()).is_ok_and(|reader| reader.has_header())
+        && RatingReader::open(&TableFile::new(path), &RatingColumns::default())
+            .is_ok_and(|reader| reader.has_header())
     {
         remark_once(&format!(
             "note: {} looks like a ratings file; to train a recommender, pass `--model mf:20`",

@@ -106,6 +106,8 @@ pub(crate) struct RunConfig {
     pub(crate) server_nodes: u32,
     /// Whether the run is part of a comparison, so that its length must not depend on its mode or its workers.
     pub(crate) is_compared: bool,
+    /// Whether the other runs of that comparison read tables by the earlier rules.
+    pub(crate) legacy_tables: bool,
     /// Whether the run stands for a script on its own, which would pay nothing for traffic.
     pub(crate) is_alone: bool,
     /// Whether `--data` is only a sample of what the workers have, as in a study.
@@ -191,6 +193,7 @@ impl RunConfig {
             ranks: None,
             server_nodes: 0,
             is_compared: false,
+            legacy_tables: false,
             is_alone: false,
             has_sample: false,
             budget: None,

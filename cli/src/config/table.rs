@@ -2,13 +2,14 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use windlass_common::exit::Exit;
 use windlass_common::plan::Plan;
 use windlass_process::{Failure, OrExit, Outcome, remark_once, shell};
 use windlass_worker::data::{
-    self, Extent, FileKind, Inference, Overview, TextFiles, find_similar_names, preview_names, select_columns,
+    self, Extent, FileKind, Inference, InferredColumn, Overview, TableFile, TextFiles, find_similar_names,
+    preview_names, select_columns,
 };
 
 /// The most problems or columns that a message lists.
@@ -29,8 +30,7 @@ impl Table {
     /// # Errors
     /// If the files are unreadable.
     pub(super) fn open(plan: &mut Plan, path: &Path, may_choose_label: bool) -> Outcome<Option<Self>> {
-        let test = plan.data.schema.test_path.as_ref().map(PathBuf::from);
-        let Some(files) = TextFiles::find(path, test.as_deref()).or_exit(Exit::Input)? else {
+        let Some(files) = TextFiles::of_plan(path, plan).or_exit(Exit::Input)? else {
             return Ok(None);
         };
         note_other_files(&files, plan.data.schema.test_path.as_ref());
@@ -103,11 +103,14 @@ impl Table {
         if extent == Extent::Sample {
             files.sort_by_cached_key(|file| Reverse(file.metadata().map_or(0, |found| found.len())));
         }
-        data::infer_parts(plan, &files, extent).or_else(|error| match self.check() {
-            Ok(()) => Err(error).or_exit(Exit::Input),
-            Err(mut failure) => {
-                failure.details.insert(0, error.to_string());
-                Err(failure)
+        let inferred = data::infer_parts(plan, &files, extent);
+        inferred.inspect(|found| found.columns.iter().for_each(note_if_ambiguous_date)).or_else(|error| {
+            match self.check() {
+                Ok(()) => Err(error).or_exit(Exit::Input),
+                Err(mut failure) => {
+                    failure.details.insert(0, error.to_string());
+                    Err(failure)
+                }
             }
         })
     }
@@ -157,7 +160,7 @@ impl Table {
 
 /// Points out the files of a directory that are not trained on. `test_path` is that of `--test-data`.
 pub(super) fn note_other_files(files: &TextFiles, test_path: Option<&String>) {
-    let paths = |files: &[PathBuf]| list(&Vec::from_iter(files.iter().map(|file| shell::path(file))));
+    let paths = |files: &[TableFile]| list(&Vec::from_iter(files.iter().map(|file| shell::path(file))));
     if test_path.is_none() && files.test.first().is_some_and(|file| !file.ends_with("test.csv")) {
         remark_once(&format!(
             "note: the test set is {}; to choose another, pass `--test-data`",
@@ -165,7 +168,28 @@ pub(super) fn note_other_files(files: &TextFiles, test_path: Option<&String>) {
         ));
     }
     if !files.ignored.is_empty() {
-        remark_once(&format!("note: ignoring: {}", paths(&files.ignored)));
+        let ignored = Vec::from_iter(files.ignored.iter().map(|file| shell::path(file)));
+        remark_once(&format!("note: ignoring: {}", list(&ignored)));
+    }
+    let partitions = || files.train.iter().flat_map(TableFile::partitions);
+    let is_csv =
+        |file: &&TableFile| file.file_name().is_some_and(|name| name.to_string_lossy().contains(".csv"));
+    if let Some(partition) = files.train.iter().filter(is_csv).flat_map(TableFile::partitions).next() {
+        remark_once(&format!(
+            "note: a directory such as {} becomes a column only for Parquet files",
+            shell::path(partition)
+        ));
+    }
+    if let Some(test) = partitions().find(|path| path.ends_with("split=test")) {
+        let (train, shown) = (test.with_file_name("split=train"), shell::path(test));
+        let is_top =
+            files.train.iter().all(|file| test.parent().is_some_and(|parent| file.starts_with(parent)));
+        let remedy =
+            format!("; to test on them instead, pass `--data {} --test-data {shown}`", shell::path(&train));
+        remark_once(&format!(
+            "note: the rows in {shown} are trained on too{}",
+            if is_top && train.exists() { &remedy } else { "" }
+        ));
     }
 }
 
@@ -182,6 +206,20 @@ pub(super) fn warn_if_similar(column: &str, values: &[String]) {
              [suspicious-data]\n\
              hint: spell them alike if they mean the same",
             shell::word(column)
+        ));
+    }
+}
+
+/// Points out dates such as 03/04/2024, which only equal those that are written in the same way.
+fn note_if_ambiguous_date(InferredColumn { name, first_text, .. }: &InferredColumn) {
+    let parts =
+        first_text.iter().flat_map(|text| text.splitn(4, ['/', ' ']).map(|part| part.parse::<u16>().ok()));
+    let has_slashes = first_text.as_ref().is_some_and(|text| text.matches('/').count() == 2);
+    if has_slashes && matches!(Vec::from_iter(parts)[..], [Some(1..=31), Some(1..=31), Some(1000..), ..]) {
+        let word = shell::word(name);
+        remark_once(&format!(
+            "note: the dates in column {word} may begin with the day or with the month, so they are read as text, which \
+             other files must spell alike; write them as 2024-03-13, or pass `--drop-column {word}`"
         ));
     }
 }

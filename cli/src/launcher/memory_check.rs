@@ -6,6 +6,7 @@ use std::path::Path;
 use windlass_common::exit::Exit;
 use windlass_common::plan::Plan;
 use windlass_process::{Failure, Outcome, remark};
+use windlass_worker::data::MEMORY_LIMIT;
 
 use super::cgroup;
 use crate::config::{MemoryFloor, ModelSpec};
@@ -22,6 +23,13 @@ struct NodeMemory {
 
 /// Few scripts need more than this before they declare their model.
 const SCRIPT_BYTES_TYPICAL_MAX: u64 = 2 << 30;
+
+/// Makes this process reject a table that it cannot hold, before the system would kill it.
+pub(crate) fn limit_tables_to_memory() {
+    if let Some(node) = NodeMemory::read(Path::new("/")) {
+        MEMORY_LIMIT.get_or_init(|| node.limit);
+    }
+}
 
 /// Whether a simulated run has so many workers that one should show what a script needs before all start.
 pub(super) fn may_not_start(plan: &Plan) -> bool {
@@ -71,6 +79,8 @@ fn check_with(
         let process = script.map_or(data_bytes, |script| script.process_bytes.saturating_sub(held));
         (floor.worker, held) = (floor.worker + process, held + script.map_or(0, |_| process));
         hint = "all simulated workers run on this machine, so use fewer of them";
+    } else if plan.hashed().is_none() {
+        floor.worker += data_bytes;
     }
     let needed = floor
         .server

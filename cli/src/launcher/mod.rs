@@ -32,6 +32,7 @@ mod supervisor;
 pub(crate) use execute::source_files;
 pub(crate) use follower::follow;
 pub(crate) use json_lines::print_summary_line;
+pub(crate) use memory_check::limit_tables_to_memory;
 pub(crate) use next_commands::new_run_command;
 pub(crate) use options::{LaunchOptions, OverlapRequest, Start};
 pub(crate) use prepare::{check_target_range, prepare};

@@ -19,6 +19,7 @@ use windlass_runs::run_dir::discovery::RunDiscovery;
 use windlass_runs::run_dir::{OBSERVER_FILE, PLAN_FILE};
 use windlass_transport::{Identity, Role};
 use windlass_worker::client::{JoinOptions, Timeouts};
+use windlass_worker::data::hashed::shared_rows_variable;
 
 use super::children::{Children, Exited, Program};
 use super::options::LaunchOptions;
@@ -238,7 +239,9 @@ impl Processes {
         let (exit, max) = (exited.message(), self.restarts.max);
         let message =
             format!("{exit} and has no restarts left (--restarts {max}); the run cannot continue without it");
-        Failure::new(Exit::Run, message).with_details(exited.last_lines)
+        let is_system = exited.status.code() == Some(Exit::System.code().into());
+        Failure::new(if is_system { Exit::System } else { Exit::Run }, message)
+            .with_details(exited.last_lines)
     }
 
     fn spawn(&mut self, role: Role) -> Outcome<oneshot::Receiver<String>> {
@@ -323,6 +326,8 @@ impl Processes {
             .map(|(name, value)| (name.into(), value.into()));
         let modules = self.options.modules_file.iter().filter(|_| role == COORDINATOR);
         let environment = environment.chain(modules.map(|file| (MODULES_VARIABLE.into(), file.into())));
+        let rows = shared_rows_variable().filter(|_| !is_server && host.is_none());
+        let environment = environment.chain(rows.map(|(name, path)| (name.into(), path.into())));
         Ok(Program {
             niceness: if is_server { 0 } else { self.worker_niceness },
             file: match &host {

@@ -1,6 +1,7 @@
 //! Describes why a program failed, with a message, a hint and an exit code.
 
 use std::fmt::{self, Display, Write};
+use std::io::{self, ErrorKind};
 
 use windlass_common::exit::{Exit, FailureKind};
 use windlass_common::problem::Problem;
@@ -33,6 +34,7 @@ impl Failure {
     }
 
     /// A failure caused by this error. Its message includes each cause that the error does not already quote.
+    /// A lack of memory or disk space is a system error, also while an input is read.
     pub fn of(exit: Exit, error: impl Into<anyhow::Error>) -> Self {
         let error = error.into();
         let causes = error.chain().map(ToString::to_string);
@@ -40,7 +42,17 @@ impl Failure {
             .reduce(|text, cause| if text.contains(&cause) { text } else { format!("{text}: {cause}") });
         let mut problem = Problem::new(text.unwrap_or_default());
         problem.hints.extend(open_files_hint(&error));
-        Self { exit, problem, error, kind: None, details: Vec::new() }
+        let is_lack =
+            |cause: &io::Error| matches!(cause.kind(), ErrorKind::OutOfMemory | ErrorKind::StorageFull);
+        let is_system =
+            exit == Exit::Input && error.chain().filter_map(|cause| cause.downcast_ref()).any(is_lack);
+        Self {
+            exit: if is_system { Exit::System } else { exit },
+            problem,
+            error,
+            kind: None,
+            details: Vec::new(),
+        }
     }
 
     /// Creates a failure for invalid command-line usage.

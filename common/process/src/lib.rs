@@ -7,6 +7,7 @@
 //! - `Failure` combines an error with a hint and an exit code, and `report` prints it.
 //! - `ShutdownSignals` and `interrupted` wait for a request to shut down.
 
+mod allocator;
 mod clock;
 mod console;
 mod cpu_steal;
@@ -28,6 +29,7 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use windlass_common::exit::Exit;
 
+pub use allocator::ExitingAllocator;
 pub use clock::unix_us;
 pub use console::{print, remark, remark_once};
 pub use cpu_steal::CpuTicks;

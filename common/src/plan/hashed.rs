@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Partition, Plan, PlanError};
 use crate::embedding::Factors;
+use crate::text::is_default;
 
 /// The largest value of [`HashedSchema::hash_bits`].
 const HASH_BITS_MAX: u32 = 28;
@@ -16,7 +17,8 @@ const HASH_BITS_MAX: u32 = 28;
 pub struct HashedSchema {
     /// Whether the files are in the LIBSVM format, which has no columns.
     pub libsvm: bool,
-    /// The mean and the standard deviation of each numeric feature. All other features are categorical.
+    /// The mean and the standard deviation of each numeric feature. All other features are categorical. For
+    /// LIBSVM files, it has the indices whose values are scaled.
     pub numeric: BTreeMap<String, [f32; 2]>,
     /// The mean and the standard deviation of a continuous label. It is `None` for classes.
     pub target: Option<[f64; 2]>,
@@ -24,6 +26,12 @@ pub struct HashedSchema {
     pub intercepts: Vec<f32>,
     /// The number of rows that are held out for testing. It is 0 if there is a test file.
     pub test_rows: u64,
+    /// Those rows, and the rows of `--validation`. Both are empty if [`Plan::has_legacy_tables`].
+    #[serde(skip_serializing_if = "is_default")]
+    pub test_set: RowList,
+    /// See [`Self::test_set`].
+    #[serde(skip_serializing_if = "is_default")]
+    pub validation_set: RowList,
     /// The number of rows that a worker shuffles at a time.
     pub shuffle_rows: u64,
     /// In a federated mode, the weights are a dense variable with `2^hash_bits` rows instead of a table.
@@ -37,6 +45,38 @@ pub struct HashedSchema {
     pub digest: String,
     /// The training files that have rows, in order.
     pub files: Vec<IndexedFile>,
+}
+
+/// Ascending numbers of rows. A plan stores the first number and then the differences, separated by spaces.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct RowList(pub Vec<u32>);
+
+impl From<RowList> for String {
+    fn from(RowList(rows): RowList) -> Self {
+        let gaps = rows
+            .iter()
+            .zip([&0].into_iter().chain(&rows))
+            .map(|(row, previous)| (row - previous).to_string());
+        Vec::from_iter(gaps).join(" ")
+    }
+}
+
+impl TryFrom<String> for RowList {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        let mut row = 0_u32;
+        let next = |gap: &str| {
+            row = row.checked_add(gap.parse().ok()?)?;
+            Some(row)
+        };
+        text.split_whitespace()
+            .map(next)
+            .collect::<Option<_>>()
+            .map(Self)
+            .ok_or("expected the differences between row numbers")
+    }
 }
 
 /// A training file, with the places at which a worker can begin to read it.
@@ -56,6 +96,11 @@ impl IndexedFile {
     pub fn end(&self) -> FilePosition {
         self.index.last().copied().unwrap_or_default()
     }
+
+    /// Whether it is a Parquet file, in which both the bytes and the lines of a position count the stored rows.
+    pub fn is_parquet(&self) -> bool {
+        self.end().bytes == self.end().lines
+    }
 }
 
 /// The place between two rows of a file. A plan stores it as a list of its four numbers.
@@ -68,7 +113,8 @@ pub struct FilePosition {
     pub bytes: u64,
     /// The number of lines before it.
     pub lines: u64,
-    /// A hash of the rows before it, with which a worker verifies its copy of the file.
+    /// A hash of the rows before it, with which a worker verifies its copy of the file. In a Parquet file, it is
+    /// a hash of the whole columns that are read, unless [`Plan::has_legacy_tables`].
     pub checksum: u32,
 }
 
@@ -120,7 +166,14 @@ impl Plan {
                 && file.index.is_sorted_by(|a, b| a.rows < b.rows)
         };
         let rows = data.train_examples.saturating_add(data.validation).saturating_add(hashed.test_rows);
+        let mut held = [&hashed.test_set.0[..], &hashed.validation_set.0].concat();
+        held.sort_unstable();
+        let counts = [&hashed.test_set, &hashed.validation_set].map(|set| set.0.len() as u64);
+        let is_split = counts == [hashed.test_rows, data.validation]
+            && held.is_sorted_by(|a, b| a < b)
+            && held.last().is_none_or(|&last| u64::from(last) < rows);
         let is_consistent = hashed.files.iter().all(is_indexed)
+            && (is_split || self.has_legacy_tables())
             && hashed.rows() == rows
             && hashed.shuffle_rows > 0
             && hashed.hash_bits.is_some() == self.mode.local().is_some();

@@ -46,7 +46,7 @@ pub use federated::{
     CLIENTS_MAX, COHORT_MAX, ClientWeighting, Fedavg, Hosting, LocalWork, ROUNDS_MAX, Sampler, StragglerWork,
 };
 pub use folding::Folding;
-pub use hashed::{FilePosition, HashedSchema, IndexedFile};
+pub use hashed::{FilePosition, HashedSchema, IndexedFile, RowList};
 pub use heterogeneity::{
     Heterogeneity, LINK_RATE_RANGE, LinkLatency, LinkRate, SIGMA_MAX, SLOW_FACTOR_MAX, STEP_TIME_MAX_US,
     SlowPattern, StepTime,
@@ -76,7 +76,7 @@ use crate::schedule::Schedule;
 use crate::text::is_default;
 
 /// The current version of the plan's file format.
-pub const FORMAT: u32 = 17;
+pub const FORMAT: u32 = 18;
 /// The oldest plan format that can be read.
 ///
 /// A plan is never upgraded. A plan without a schema does not gain one, and its data is read in the same way

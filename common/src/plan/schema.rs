@@ -52,6 +52,9 @@ pub struct Schema {
     /// The path passed to `--test-data`. Ratings have their own.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub test_path: Option<String>,
+    /// Whether the run continues a model or a comparison with [`Plan::has_legacy_tables`], whose results depend on that.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub legacy_tables: bool,
     /// Present if the features are hashed, and the rows are streamed from their files.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hashed: Option<HashedSchema>,
@@ -98,6 +101,22 @@ pub struct FeatureScale {
 }
 
 impl Plan {
+    /// Whether tables are read as before format 18. Each spelling of a value is then a feature of its own, rows are held
+    /// out by their position, and a stored index and the directories above the data are columns.
+    pub fn has_legacy_tables(&self) -> bool {
+        self.format < 18 || self.data.schema.legacy_tables
+    }
+
+    /// Whether the data is a table or a LIBSVM file, rather than images or the data of a script.
+    pub fn trains_on_rows(&self) -> bool {
+        self.ratings().is_some() || self.hashed().is_some() || !self.data.schema.features.is_empty()
+    }
+
+    /// The path of the run's `--test-data`.
+    pub fn test_path(&self) -> Option<&str> {
+        self.ratings().map_or(&self.data.schema.test_path, |ratings| &ratings.test_path).as_deref()
+    }
+
     /// Returns the schema for saving the final model. For a custom model, the scale is omitted and the
     /// parameters are saved as trained, because the engine does not know how that model uses its features.
     pub fn result_schema(&self) -> Schema {

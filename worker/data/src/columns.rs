@@ -11,7 +11,7 @@ use super::names::NameIndex;
 use super::overview::select_columns;
 use super::rows::RowFormat;
 use super::table::quote;
-use super::{ColumnOptions, DataError, DataNames};
+use super::{ColumnOptions, DataError, DataNames, TableFile};
 
 /// The requirements on a CSV file, which depend on whether it is used for training, testing or prediction.
 #[derive(Clone, Copy, Debug)]
@@ -77,12 +77,14 @@ pub(super) struct TableFormat {
     pub(super) roles: Vec<ColumnRole>,
     /// The names of the features, in order.
     pub(super) features: Vec<String>,
+    /// The position of the column whose cells accompany the predictions.
+    pub(super) carried: Option<usize>,
 }
 
 impl TableFormat {
     /// Recognizes a table, and matches its columns. Returns `None` if the file has no text at all.
     pub(super) fn read(
-        file: &Path,
+        file: &TableFile,
         columns: ColumnOptions<'_>,
         role: FileRole<'_>,
     ) -> Result<Option<Self>, DataError> {
@@ -92,20 +94,25 @@ impl TableFormat {
         }
         let (roles, features) = assign_roles(file, &layout.names, columns, role)?;
         let classes = role.expected.map_or(&columns.schema.classes[..], |expected| expected.classes);
+        let carried = columns.carried.map(|flag| find_carried(file, &layout.names, flag)).transpose()?;
         let rows = RowFormat::new(file, layout, &roles, columns.skips_missing_labels.then_some(classes))?;
-        Ok(Some(Self { rows, roles, features }))
+        Ok(Some(Self { rows, roles, features, carried }))
     }
 }
 
 /// Recognizes a table. If it has no header, its columns get the names of those in the training file.
 fn detect_table(
-    file: &Path,
+    file: &TableFile,
     columns: ColumnOptions<'_>,
     role: FileRole<'_>,
 ) -> Result<FileLayout, DataError> {
     let first = role.expected.and_then(|expected| expected.features.first()).filter(|_| !role.has_labels);
     let (sought, known) = (first.map_or(columns.label, String::as_str), &columns.schema.columns);
-    let mut layout = FileLayout::read(file, Some(sought))?;
+    let named =
+        role.expected.map_or(&[][..], |expected| expected.features).iter().chain(&columns.schema.dropped);
+    let named = named.map(String::as_str).chain([columns.label]).chain(columns.group).chain(columns.carried);
+    let mut layout = FileLayout::read(file, Some(sought))?
+        .without_hidden(|name, _| named.clone().any(|other| other.eq_ignore_ascii_case(name)));
     if layout.kind == FileKind::Libsvm {
         let hint =
             "train on LIBSVM files with `--model logistic` or `fm:FACTORS`, and do not mix the formats";

@@ -10,7 +10,7 @@ use super::numbers::canonical_number;
 use super::rows::RowReader;
 use super::table::quote;
 use super::text::decode;
-use super::{DataError, GROUPS_MAX, Groups};
+use super::{DataError, GROUPS_MAX, Groups, ReadRules};
 
 /// A dictionary-encoded column, whose distinct values are numbered in order of first appearance.
 #[derive(Debug, Default)]
@@ -62,7 +62,7 @@ impl DictionaryColumn {
     pub(super) fn add_client(&mut self, reader: &RowReader, position: usize) -> Result<(), DataError> {
         let (format, line) = (&reader.format, reader.line);
         self.add(&reader.record[position], (&format.path, line), GROUPS_MAX).map_err(|text| {
-            let (file, column) = (format.path.clone(), quote(&format.layout.names[position]));
+            let (file, column) = (format.path.to_path_buf(), quote(&format.layout.names[position]));
             DataError::TooManyGroups { file, line, column, found: quote(&text) }
         })
     }
@@ -85,13 +85,14 @@ impl DictionaryColumn {
         }
     }
 
-    /// Merges entries that differ only in surrounding whitespace. If `decimal` is given and all entries are
+    /// Merges entries that differ only in surrounding whitespace, or in their spelling. If `decimal` is given and all entries are
     /// numbers in that format, equal numbers such as 0 and 0.0 are also merged.
-    pub(super) fn merge_equivalent(&mut self, decimal: Option<DecimalSeparator>) {
+    pub(super) fn merge_equivalent(&mut self, decimal: Option<DecimalSeparator>, rules: ReadRules) {
         let short = |word: &DictionaryEntry| canonical_number(&word.text, decimal?);
         if let Some(numbers) = self.entries.iter().map(short).collect::<Option<Vec<String>>>() {
             self.entries.iter_mut().zip(numbers).for_each(|(word, number)| word.text = number);
         }
+        self.entries.iter_mut().for_each(|word| word.text = rules.spell(&word.text).into_owned());
         let (mut code_by_text, mut merged) = (HashMap::new(), Vec::new());
         let remap = |word: DictionaryEntry| {
             *code_by_text.entry(word.text.clone()).or_insert_with(|| {
@@ -138,7 +139,7 @@ mod tests {
     #[test]
     fn entries_are_coded_by_appearance_and_ranked_by_sort_order() {
         let mut words = words(&["dog", " cat ", "dog", "ape", "cat"]);
-        words.merge_equivalent(Some(DecimalSeparator::Point));
+        words.merge_equivalent(Some(DecimalSeparator::Point), ReadRules::default());
         assert_eq!(words.row_codes, [0, 1, 0, 2, 1]);
         assert_eq!(words.sorted(), ["ape", "cat", "dog"]);
         assert_eq!(words.ranks()["dog"], 2);
@@ -155,7 +156,7 @@ mod tests {
     fn equal_numbers_merge_into_one_entry() {
         let merged = |cells: &[&str]| {
             let mut words = words(cells);
-            words.merge_equivalent(Some(DecimalSeparator::Point));
+            words.merge_equivalent(Some(DecimalSeparator::Point), ReadRules::default());
             (words.row_codes, words.entries.into_iter().map(|word| word.text).collect::<Vec<_>>())
         };
         assert_eq!(
@@ -163,7 +164,7 @@ mod tests {
             (vec![0, 1, 0, 1, 2], ["0", "1", "2.5"].map(Into::into).into())
         );
         // If any entry is not a number, all entries are compared as text.
-        assert_eq!(merged(&["1", "1.0", "none"]).0, [0, 1, 2]);
+        assert_eq!(merged(&["1", "+1", "none"]).0, [0, 1, 2]);
         assert_eq!(merged(&["1", "01"]).0, [0, 1]);
     }
 

@@ -1,14 +1,16 @@
 //! Encodes the cells of a feature column as model inputs.
 
+use std::borrow::Cow;
 use std::collections::HashMap;
 use std::path::Path;
 
 use windlass_common::plan::Schema;
 
-use super::DataError;
 use super::numbers::{CellError, NumberParser, is_missing};
+use super::record::Record;
 use super::table::quote;
 use super::text::decode;
+use super::{DataError, ReadRules};
 
 /// The encoder of one feature column.
 #[derive(Debug)]
@@ -29,7 +31,7 @@ enum ColumnEncoding<'a> {
     Number,
     Boolean,
     /// The index of each category.
-    OneHot(HashMap<&'a str, usize>),
+    OneHot(HashMap<Cow<'a, str>, usize>, ReadRules),
 }
 
 /// The cells that match no category: how many there are, and the first one.
@@ -45,11 +47,16 @@ struct UnknownCategories {
 
 impl<'a> ColumnEncoder<'a> {
     /// One encoder for each of these columns, in the order of the model's inputs.
-    pub(super) fn for_columns(columns: &'a [String], schema: &'a Schema) -> Vec<Self> {
+    pub(super) fn for_columns(columns: &'a [String], schema: &'a Schema, rules: ReadRules) -> Vec<Self> {
         let encoder = |column: &'a String| {
             let encoding = match schema.categories.get(column) {
                 Some(categories) => {
-                    ColumnEncoding::OneHot(categories.iter().map(String::as_str).zip(0..).collect())
+                    // The spelling of a category itself comes last, so that it takes precedence.
+                    let usual = categories.iter().map(|category| rules.spell(category)).zip(0..);
+                    ColumnEncoding::OneHot(
+                        usual.chain(categories.iter().map(Cow::from).zip(0..)).collect(),
+                        rules,
+                    )
                 }
                 None if schema.booleans.contains(column) => ColumnEncoding::Boolean,
                 None => ColumnEncoding::Number,
@@ -64,19 +71,20 @@ impl<'a> ColumnEncoder<'a> {
     #[inline]
     pub(super) fn encode(
         &mut self,
-        cell: &[u8],
+        row: &Record,
+        column: usize,
         line: u64,
         numbers: &mut NumberParser,
     ) -> Result<f32, CellError> {
         let value = match &self.encoding {
-            ColumnEncoding::Number => numbers.parse(cell, line),
-            ColumnEncoding::Boolean => match decode(cell) {
+            ColumnEncoding::Number => numbers.read(row, column, line),
+            ColumnEncoding::Boolean => match decode(&row[column]) {
                 text if is_missing(&text) => Err(CellError::Missing),
                 text => parse_boolean(&text).map(f32::from).ok_or(CellError::NotBoolean),
             },
-            ColumnEncoding::OneHot(categories) => {
-                let text = decode(cell);
-                if let Some(index) = categories.get(&*text) {
+            ColumnEncoding::OneHot(categories, rules) => {
+                let text = decode(&row[column]);
+                if let Some(index) = categories.get(&*text).or_else(|| categories.get(&*rules.spell(&text))) {
                     return Ok((index + 1) as f32);
                 }
                 self.unknown

@@ -39,6 +39,10 @@ pub enum DataError {
     TooMany { file: PathBuf, what: &'static str, found: u64, limit: u64 },
     #[error("{} has more than {BYTES_MAX} bytes", file.display())]
     TooLarge { file: PathBuf },
+    #[error("{source}: {} does not fit into the limit of {} MB; hint: raise the limit, or drop columns or rows", file.display(), limit / 1_000_000)]
+    Memory { file: PathBuf, limit: u64, source: io::Error },
+    #[error("cannot use a temporary file in {}: {source}; hint: set TMPDIR to a directory with 1 GiB of space for each worker", std::env::temp_dir().display())]
+    Spool { source: io::Error },
     #[error("{} contains no {what}", file.display())]
     Empty { file: PathBuf, what: &'static str },
     #[error(
@@ -84,9 +88,9 @@ pub enum DataError {
     NoColumn { file: PathBuf, sought: String, found: String },
     #[error("{} has two columns named {column}", file.display())]
     TwoColumns { file: PathBuf, column: String },
-    #[error("{} has a column {column}, which {whose} does not have", file.display())]
+    #[error("{} has a column {column}, which {whose} does not have; hint: remove it, or train with --drop-column {column:?}", file.display())]
     UnknownColumn { file: PathBuf, column: String, whose: String },
-    #[error("{} has no column {column}, which {whose} has", file.display())]
+    #[error("{} has no column {column}, which {whose} has; hint: add it, or train with --drop-column {column:?}", file.display())]
     MissingColumn { file: PathBuf, column: String, whose: String },
     #[error(
         "{} line {line}, column {column}: {found:?} is not a finite number; hint: correct it, or drop the \

@@ -37,23 +37,20 @@ const SIGNATURES: [(&[u8], &str, &str); 21] = [
     (b"PAR1\x15", "a Parquet file that is compressed as a whole", "decompress it"),
 ];
 
-/// Rejects a file whose first bytes, after any gzip is undone, are those of a known format.
-pub(super) fn check_known(file: &Path, start: &[u8]) -> Result<(), DataError> {
+/// Rejects a file whose first bytes, after any gzip is undone, are those of a known format, or cannot be text.
+pub(super) fn check(file: &Path, start: &[u8]) -> Result<(), DataError> {
     if start.starts_with(b"PK\x03\x04") || start.starts_with(b"\xd0\xcf\x11\xe0") {
         return Err(DataError::Workbook { file: file.to_owned() });
     }
     let signed = SIGNATURES.iter().find(|(signature, ..)| start.starts_with(signature));
     let found = signed.map(|&(_, format, hint)| (format, hint)).or_else(|| unsigned_format(start));
-    found.map_or(Ok(()), |(format, hint)| Err(unreadable(file, format, hint)))
-}
-
-/// Rejects a file whose first bytes, which are not UTF-16, cannot be text.
-pub(super) fn check_text(file: &Path, start: &[u8]) -> Result<(), DataError> {
-    if is_binary(start) { Err(unreadable(file, "binary data in an unknown format", CONVERT)) } else { Ok(()) }
-}
-
-fn unreadable(file: &Path, format: &str, hint: &str) -> DataError {
-    DataError::invalid(file, None, format!("built-in models cannot read this, because it is {format}"), hint)
+    let Some((format, hint)) = found else { return Ok(()) };
+    Err(DataError::invalid(
+        file,
+        None,
+        format!("built-in models cannot read this, because it is {format}"),
+        hint,
+    ))
 }
 
 /// The formats that their first bytes alone do not tell from a table.
@@ -81,6 +78,9 @@ fn unsigned_format(start: &[u8]) -> Option<(&'static str, &'static str)> {
         Some(("an HTML page", "download the data itself instead of the page that links to it"))
     } else if lines.find(|line| !line.starts_with(b"%")).is_some_and(|line| begins(line, b"@relation")) {
         Some(("an ARFF file", CONVERT))
+    } else if is_binary(start) {
+        let format = "binary data in an unknown format, or UTF-16 without a byte order mark";
+        Some((format, "convert it to Parquet, or to CSV in UTF-8"))
     } else {
         None
     }
@@ -99,13 +99,7 @@ mod tests {
 
     #[test]
     fn other_formats_are_named_and_tables_that_resemble_them_are_not() {
-        let error = |start: &[u8]| {
-            let file = Path::new("a");
-            check_known(file, start)
-                .and_then(|()| check_text(file, start))
-                .err()
-                .map(|error| error.to_string())
-        };
+        let error = |start: &[u8]| check(Path::new("a"), start).err().map(|error| error.to_string());
         for (start, name) in [
             (&b"{\"a\": 1}\n{\"a\": 2}\n"[..], "is JSON Lines;"),
             (b"[\n  {\n    \"a\": 1", "is JSON;"),
@@ -115,6 +109,7 @@ mod tests {
             (b"% Iris\n\n@RELATION iris\n", "ARFF"),
             (b"\n<!DOCTYPE html>", "HTML"),
             (b"\x07\0\0\0\x01\x02abc", "unknown format"),
+            (b"a\0,\0b\0\n\x001\0,\x002\0", "UTF-16"),
         ] {
             assert!(error(start).is_some_and(|error| error.contains(name)), "{name}");
         }

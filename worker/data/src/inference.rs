@@ -4,7 +4,6 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashSet};
-use std::path::{Path, PathBuf};
 
 use windlass_common::plan::DecimalSeparator;
 use xxhash_rust::xxh3::xxh3_64;
@@ -12,13 +11,15 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::columns::{ColumnRole, ExpectedSchema, FileRole, TableFormat};
 use super::encoding::parse_boolean;
 use super::hashed::is_continuous;
-use super::layout::FileLayout;
+use super::layout::{FileLayout, is_number};
 use super::names::NameIndex;
 use super::numbers::{CellError, NumberParser};
+use super::record::Record;
+use super::records::Records;
 use super::rows::RowReader;
 use super::table::quote;
 use super::text::decode;
-use super::{CLASSES_MAX, ColumnOptions, DataError, LABEL_COLUMN, TextFiles};
+use super::{CLASSES_MAX, ColumnOptions, DataError, LABEL_COLUMN, ReadRules, TableFile};
 
 /// The usual names of the label column besides the default, in order of preference. Letter case is ignored.
 pub const OTHER_LABEL_COLUMNS: [&str; 2] = ["target", "class"];
@@ -37,7 +38,7 @@ const REMEMBERED_MAX: usize = 1 << 15;
 /// How much of a file is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Extent {
-    /// Its first rows.
+    /// Its first rows. A numeric column of a Parquet file is not read, so its missing values go unnoticed.
     Sample,
     /// All rows.
     Whole,
@@ -76,6 +77,8 @@ pub struct InferredColumn {
     pub kind: ColumnKind,
     /// Whether a cell is empty or has a marker such as `NA`.
     pub has_missing: bool,
+    /// The first cell that is neither a number nor missing.
+    pub first_text: Option<String>,
     /// How the column suits a model with hashed features.
     pub hashing: Hashing,
 }
@@ -94,12 +97,10 @@ pub enum ColumnKind {
 }
 
 /// Returns the name from [`OTHER_LABEL_COLUMNS`] that a CSV header uses instead of the default label column,
-/// if any. `path` is a file or a directory with training files. An unreadable file also gives `None`, and
-/// the error is reported when the file is loaded.
-pub fn other_label_column(path: &Path) -> Option<&'static str> {
-    let file = TextFiles::find(path, None).ok()??.train.swap_remove(0);
+/// if any. An unreadable file also gives `None`, and the error is reported when the file is loaded.
+pub fn other_label_column(file: &TableFile) -> Option<&'static str> {
     let header_width = |column: &str| {
-        let layout = FileLayout::read(&file, Some(column)).ok()?;
+        let layout = FileLayout::read(file, Some(column)).ok()?.without_hidden(|_, _| false);
         NameIndex::new(&layout.names).find(column).map(|_| layout.width())
     };
     if header_width(LABEL_COLUMN).is_some() {
@@ -112,24 +113,35 @@ pub fn other_label_column(path: &Path) -> Option<&'static str> {
 
 /// Infers the feature columns for which the schema lists no categories.
 pub(super) fn infer(
-    files: &[PathBuf],
+    files: &[TableFile],
     columns: ColumnOptions<'_>,
     extent: Extent,
 ) -> Result<Inference, DataError> {
     let (mut features, mut statistics) = (Vec::new(), Vec::<ColumnStatistics>::new());
-    let (mut labels, mut cells, mut is_whole) = (HashSet::new(), 0, true);
+    let (mut labels, mut rows, mut cells, mut is_whole) = (HashSet::new(), 0, 0, true);
+    let origin = files.first().map(|file| file.display().to_string()).unwrap_or_default();
     'files: for file in files {
         let expected = ExpectedSchema {
             features: &features,
-            origin: "the first file",
+            origin: &origin,
             ..ExpectedSchema::from_schema(columns.schema)
         };
         let role = FileRole { has_owners: true, has_labels: true, expected: Some(expected) };
-        let Some(format) = TableFormat::read(file, columns, role)? else { continue };
+        let Some(mut format) = TableFormat::read(file, columns, role)? else { continue };
         features = format.features;
         statistics.resize_with(features.len(), ColumnStatistics::default);
         let (mut reader, mut numbers) =
             (RowReader::at_start(format.rows)?, NumberParser::new(DecimalSeparator::Point));
+        if let (Records::Parquet(stored, _), Extent::Sample) = (&mut reader.records, extent) {
+            let features = format
+                .roles
+                .iter_mut()
+                .enumerate()
+                .filter(|(_, role)| matches!(role, ColumnRole::Feature(_)));
+            features
+                .filter(|(column, _)| stored.omit_if_numeric(*column))
+                .for_each(|(_, role)| *role = ColumnRole::Dropped);
+        }
         while reader.advance()? {
             if extent == Extent::Sample && cells >= SAMPLE_CELLS {
                 is_whole = false;
@@ -138,18 +150,17 @@ pub(super) fn infer(
             if reader.is_header() {
                 return Err(reader.repeated_header());
             }
-            cells += format.roles.len();
-            for (cell, role) in reader.record.iter().zip(&format.roles) {
+            (rows, cells) = (rows + 1, cells + format.roles.len());
+            for (column, role) in format.roles.iter().enumerate() {
                 if let ColumnRole::Feature(feature) = *role {
-                    statistics[feature].add(cell, reader.line, &mut numbers);
+                    statistics[feature].add((&reader.record, column, reader.line), &mut numbers, file.rules);
                 } else if *role == ColumnRole::Label && labels.len() <= CLASSES_MAX {
-                    labels.insert(decode(cell).into_owned());
+                    labels.insert(reader.cell(column));
                 }
             }
         }
     }
-    let is_continuous =
-        is_continuous(&Vec::from_iter(labels), statistics.first().map_or(0, |column| column.rows));
+    let is_continuous = is_continuous(&Vec::from_iter(labels), rows);
     let undeclared = features
         .into_iter()
         .zip(statistics)
@@ -158,6 +169,7 @@ pub(super) fn infer(
         .map(|(name, found)| InferredColumn {
             name,
             has_missing: found.has_missing,
+            first_text: found.first_text.clone().map(|(_, text)| text),
             hashing: found.hashing(),
             kind: found.kind(),
         })
@@ -191,16 +203,22 @@ struct ColumnStatistics {
 }
 
 impl ColumnStatistics {
-    fn add(&mut self, cell: &[u8], line: u64, numbers: &mut NumberParser) {
+    fn add(
+        &mut self,
+        (row, column, line): (&Record, usize, u64),
+        numbers: &mut NumberParser,
+        rules: ReadRules,
+    ) {
         self.rows += 1;
         // A number with the other decimal separator is still a number.
-        let Err(error @ (CellError::Missing | CellError::NotNumeric)) = numbers.parse(cell, line) else {
+        let Err(error @ (CellError::Missing | CellError::NotNumeric)) = numbers.read(row, column, line)
+        else {
             self.numbers += 1;
-            self.first_number.get_or_insert_with(|| (line, quote(&decode(cell))));
-            self.has_non_boolean = self.has_non_boolean || parse_boolean(&decode(cell)).is_none();
+            self.first_number.get_or_insert_with(|| (line, quote(&decode(&row[column]))));
+            self.has_non_boolean = self.has_non_boolean || parse_boolean(&decode(&row[column])).is_none();
             return;
         };
-        let text = decode(cell);
+        let text = rules.spell_cell(&row[column]);
         if error == CellError::Missing {
             self.has_missing = true;
         } else {
@@ -264,7 +282,10 @@ impl ColumnStatistics {
 
 /// Whether the text is a quantity such as `$1,200`, `15%` or `inf`, which should not become a category.
 fn is_formatted_number(text: &str) -> bool {
-    text.replace(|c: char| c.is_whitespace() || "$€£¥%,.()".contains(c), "").parse::<f64>().is_ok()
+    // Several points may also be those of a date, a version or an address.
+    let bare = text.replace(|c: char| c.is_whitespace() || "$€£¥%()".contains(c), "");
+    bare.matches('.').count() < 2 && bare.replace([',', '.'], "").parse::<f64>().is_ok()
+        || is_number(bare.as_bytes()) == Some(true)
 }
 
 #[cfg(test)]
@@ -275,7 +296,9 @@ mod tests {
         let (mut statistics, mut numbers) =
             (ColumnStatistics::default(), NumberParser::new(DecimalSeparator::Point));
         for (cell, line) in cells.into_iter().zip(2..) {
-            statistics.add(cell.as_ref().as_bytes(), line, &mut numbers);
+            let mut row = Record::default();
+            row.push(cell.as_ref().as_bytes());
+            statistics.add((&row, 0, line), &mut numbers, ReadRules::default());
         }
         statistics.kind()
     }

@@ -2,20 +2,19 @@
 //! and LIBSVM files starts here.
 
 use std::cmp::Reverse;
-use std::path::Path;
 
 use windlass_common::plan::DecimalSeparator;
 
-use super::DataError;
 use super::names::NameIndex;
 use super::numbers::{CellError, NumberParser};
-use super::parquet::{self, ParquetRecords};
+use super::parquet::{self, Origin, ParquetRecords};
 use super::pipe::SharedFile;
 use super::record::Record;
 use super::record_reader::Separator::{self, Byte, Colons, Whitespace};
-use super::record_reader::{is_blank, records_in};
+use super::record_reader::{SPARK_ESCAPES, USUAL_ESCAPES, has_spark_escapes, records_in};
 use super::records::Records;
 use super::text::{TextStart, decode, read_error};
+use super::{DataError, TableFile};
 
 /// Separators in order of priority. The later ones also occur within cells, such as lists of genres.
 const SEPARATORS: [Separator; 5] = [Byte(b'\t'), Colons, Byte(b';'), Byte(b','), Byte(b'|')];
@@ -40,6 +39,8 @@ pub enum FileKind {
 pub(super) struct FileLayout {
     pub(super) kind: FileKind,
     pub(super) separator: Separator,
+    /// The characters that may precede a quote within a cell, of which the first is preferred.
+    pub(super) escapes: &'static [u8],
     /// The number of records above the header, or above the data if there is no header.
     pub(super) preamble_rows: usize,
     /// The name of each column, or `column 3` if it has none. A name is empty if the column is empty in both
@@ -49,21 +50,21 @@ pub(super) struct FileLayout {
     sorted_cells: Vec<String>,
     /// Whether this is a Parquet file, whose numbers have a decimal point, and whose header is not a record.
     pub(super) is_parquet: bool,
-    /// The columns of a Parquet file that have lists or maps. Their cells are read as empty.
-    pub(super) nested: Vec<usize>,
+    /// What each column of a Parquet file is.
+    pub(super) origins: Vec<Origin>,
 }
 
 impl FileLayout {
     /// Recognizes a file. A row that has the column `expected` is its header. Without such a row, the numbers
     /// and the types of the cells decide.
-    pub(super) fn read(path: &Path, expected: Option<&str>) -> Result<Self, DataError> {
+    pub(super) fn read(path: &TableFile, expected: Option<&str>) -> Result<Self, DataError> {
         let file = SharedFile::open(path).map_err(|error| read_error(path, error))?;
         if parquet::is_parquet(&file) {
-            let (names, nested) = ParquetRecords::open(path, file, 0)?.columns();
-            let names = names.iter().map(|text| name(text.as_bytes())).collect();
+            let columns = ParquetRecords::open(path, file)?.columns().into_iter();
+            let (names, origins) = columns.map(|(text, origin)| (name(text.as_bytes()), origin)).unzip();
             return Ok(Self {
                 names,
-                nested,
+                origins,
                 is_parquet: true,
                 ..Self::new(b"", Byte(b','), 0, FileKind::Header)
             });
@@ -78,6 +79,19 @@ impl FileLayout {
             SEPARATORS.into_iter().filter_map(|separator| Self::with_column(start, separator, expected?));
         let rank = |layout: &Self| (layout.named_columns(), layout.separator == Byte(b','));
         Ok(named.max_by_key(rank).unwrap_or_else(|| Self::of_shape(start)))
+    }
+
+    /// Removes the names of what pandas does not count as columns, except those that are `wanted`.
+    pub(super) fn without_hidden(mut self, wanted: impl Fn(&str, Origin) -> bool) -> Self {
+        for (name, &origin) in self.names.iter_mut().zip(&self.origins) {
+            if matches!(origin, Origin::Index | Origin::Ancestor) && !wanted(name, origin) {
+                name.clear();
+            }
+        }
+        if self.is_parquet {
+            self.names.truncate(self.width());
+        }
+        self
     }
 
     /// The layout of every LIBSVM file.
@@ -103,6 +117,9 @@ impl FileLayout {
     /// Whether a row repeats the header's names in any order, as happens when files are concatenated. A row
     /// of numbers counts as data, even if the column names are numbers.
     pub(super) fn is_repeated_by(&self, row: &Record) -> bool {
+        if self.sorted_cells.is_empty() || self.is_parquet {
+            return false;
+        }
         // The first word rules out almost every row without an allocation.
         let word = row.iter().map(decode).find(|cell| cell.contains(char::is_alphabetic));
         word.is_some_and(|word| self.sorted_cells.iter().any(|cell| *cell == word))
@@ -115,26 +132,27 @@ impl FileLayout {
     }
 
     /// The rows of data of the file at `path`, without any check. They end at an error, which reading them reports.
-    pub(super) fn sample<'a>(&self, path: &'a Path) -> impl Iterator<Item = Record> + use<'a> {
-        let mut records = Records::of_data(path, self).ok();
+    pub(super) fn sample<'a>(&self, path: &'a TableFile) -> impl Iterator<Item = Record> + use<'a> {
+        let mut records = Records::of_data(path, self, &Vec::from_iter(0..self.names.len())).ok();
         let next = move || {
             let mut record = Record::default();
             records.as_mut()?.read(path, &mut record).ok()?.then_some(record)
         };
-        std::iter::from_fn(next).filter(|row| !is_blank(row))
+        std::iter::from_fn(next).filter(|row| !row.is_blank())
     }
 
     /// The first row below any title, whether or not it is a header, with its line.
-    pub(super) fn first_row(&self, path: &Path) -> Result<Option<(Vec<String>, u64)>, DataError> {
+    pub(super) fn first_row(&self, path: &TableFile) -> Result<Option<(Vec<String>, u64)>, DataError> {
         if self.is_parquet {
             return Ok(Some((self.names.clone(), 0)));
         }
-        let (mut records, mut row) = (Records::of_data(path, &self.with_header(None))?, Record::default());
+        let (mut records, mut row) =
+            (Records::of_data(path, &self.with_header(None), &[])?, Record::default());
         while records.read(path, &mut row)? {
-            if !is_blank(&row) {
+            if !row.is_blank() {
                 return Ok(Some((
                     row.iter().map(|cell| decode(cell).into_owned()).collect(),
-                    records.line(),
+                    records.place().0,
                 )));
             }
         }
@@ -162,11 +180,12 @@ impl FileLayout {
         Self {
             kind,
             separator,
+            escapes: if has_spark_escapes(start, separator.byte()) { SPARK_ESCAPES } else { USUAL_ESCAPES },
             preamble_rows,
             names: names.collect(),
             sorted_cells,
             is_parquet: false,
-            nested: Vec::new(),
+            origins: Vec::new(),
         }
     }
 
@@ -230,7 +249,7 @@ struct Shape {
 impl Shape {
     fn new(start: &[u8], separator: Separator) -> Self {
         let rows = Vec::from_iter(records_in(start, separator).take(2 * PREAMBLE_ROWS_MAX));
-        let lengths = || rows.iter().filter(|row| !is_blank(row)).map(Record::len);
+        let lengths = || rows.iter().filter(|row| !row.is_blank()).map(Record::len);
         let rank = |&cells: &usize| (lengths().filter(|&other| other == cells).count(), cells);
         let cells = lengths().max_by_key(rank).unwrap_or(0);
         let is_full =
@@ -240,7 +259,7 @@ impl Shape {
 }
 
 fn rows_from(start: &[u8], separator: Separator, first: usize) -> impl Iterator<Item = Record> {
-    records_in(start, separator).skip(first).filter(|row| !is_blank(row))
+    records_in(start, separator).skip(first).filter(|row| !row.is_blank())
 }
 
 /// Whether a row is a comment such as `% 100000 943 1682`. One without numbers may be a header.
@@ -251,7 +270,7 @@ fn is_comment(row: &Record) -> bool {
 
 fn is_title(row: &Record) -> bool {
     let text = decode(row.as_slice());
-    is_blank(row)
+    row.is_blank()
         || text.starts_with("sep=")
         || text.starts_with(['#', '%'])
         || row.len() == 1 && text.contains(char::is_alphabetic)

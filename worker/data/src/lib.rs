@@ -19,8 +19,10 @@ mod evaluate;
 mod files;
 mod foreign;
 pub mod hashed;
+mod holdout;
 mod idx;
 mod inference;
+mod lakehouse;
 mod layout;
 mod names;
 mod numbers;
@@ -43,10 +45,13 @@ mod source;
 mod split;
 mod stream;
 mod table;
+mod table_file;
 mod text;
+mod values;
 
 use std::borrow::Cow;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 
 use bytemuck::cast_slice;
 use windlass_common::plan::Schema;
@@ -57,6 +62,7 @@ pub use columns::preview_names;
 pub use error::DataError;
 pub use evaluate::{check_input_shape, evaluate_model};
 pub use files::TextFiles;
+pub use holdout::TEST_ONE_IN;
 pub use inference::{
     ColumnKind, Extent, Hashing, Inference, InferredColumn, OTHER_LABEL_COLUMNS, other_label_column,
 };
@@ -75,6 +81,7 @@ pub use preload::{Preload, load_with_preload};
 pub use scaling::Scaling;
 pub use site::SiteDataOptions;
 pub use stream::ExampleStream;
+pub use table_file::{ReadRules, TableFile};
 
 /// The maximum number of examples in the training or test set. Example indices have 32 bits.
 pub const EXAMPLES_MAX: u64 = u32::MAX as u64;
@@ -88,6 +95,19 @@ pub const GROUPS_MAX: usize = 1 << 20;
 pub const BYTES_MAX: u64 = 1 << 34;
 /// The default name of the label column in a CSV file.
 pub const LABEL_COLUMN: &str = "label";
+/// The bytes of memory that this process may use, if the program has set them. A container's limit needs this, because
+/// the system kills a process there instead of failing an allocation.
+pub static MEMORY_LIMIT: OnceLock<u64> = OnceLock::new();
+
+/// Fails if a table with so many bytes cannot be in memory twice, as it is while rows are held out.
+fn check_memory(file: &Path, bytes: u64) -> Result<(), DataError> {
+    let Some(limit) = MEMORY_LIMIT.get().filter(|&&limit| 2 * bytes > limit) else { return Ok(()) };
+    Err(DataError::Memory {
+        file: file.to_owned(),
+        limit: *limit,
+        source: std::io::ErrorKind::OutOfMemory.into(),
+    })
+}
 
 /// The features of all examples, in row-major order.
 #[derive(Clone, Debug, PartialEq)]
@@ -135,6 +155,8 @@ pub struct Dataset {
     warnings: Vec<String>,
     /// The number of missing cells of the source file that have been filled in.
     filled_cells: u64,
+    /// The hash of each row of a table, which decides whether it is held out.
+    hashes: Vec<u64>,
 }
 
 impl Dataset {
@@ -166,6 +188,7 @@ impl Dataset {
             groups: None,
             warnings: Vec::new(),
             filled_cells: 0,
+            hashes: Vec::new(),
         }
     }
 
@@ -336,8 +359,8 @@ impl Data {
 ///   name) and for testing (`t10k` or `test`), such as `train-images-idx3-ubyte.gz` or
 ///   `emnist-digits-test-labels-idx1-ubyte`.
 /// - A directory with `train.csv` and `test.csv`, optionally gzipped.
-/// - A single file, or a directory of part files, of which one example in six is held out for testing. The test set is the first sixth
-///   of a permutation that depends only on the number of examples. Both sets keep the order of the file.
+/// - A single file, or a directory of part files, of which about one example in six is held out for testing. Both sets
+///   keep the order of the file.
 ///
 /// CSV files have a header row. All columns except the label are numeric and are used without scaling. Labels
 /// are text or numbers, and are mapped in sorted order to the classes 0, 1, 2 and so on.
@@ -345,23 +368,13 @@ impl Data {
 /// # Errors
 /// If a file is missing or invalid. The error names the file, what it contains and what was expected.
 pub fn load(path: &Path) -> Result<Data, DataError> {
-    load_with_options(
-        path,
-        ColumnOptions {
-            label: LABEL_COLUMN,
-            group: None,
-            carried: None,
-            schema: &Schema::default(),
-            merges_numeric_labels: true,
-            skips_missing_labels: true,
-        },
-    )
+    load_with_options(path, ColumnOptions::new(&Schema::default()))
 }
 
 /// Whether the path is a table or a directory of them, as opposed to IDX data.
 pub fn is_table(path: &Path) -> bool {
     matches!(files::find_split_file(path, "train"), Ok(Some(_)))
-        || matches!(TextFiles::find(path, None), Ok(Some(_)))
+        || matches!(TextFiles::find(path, None, ReadRules::default()), Ok(Some(_)))
 }
 
 /// Options that specify how the columns of CSV files are interpreted.
@@ -379,6 +392,23 @@ struct ColumnOptions<'a> {
     merges_numeric_labels: bool,
     /// Whether a label such as `NA` is missing, unless it is a known class. An empty one always is.
     skips_missing_labels: bool,
+    rules: ReadRules,
+}
+
+impl<'a> ColumnOptions<'a> {
+    /// The options of a new run without flags.
+    const fn new(schema: &'a Schema) -> Self {
+        let rules = ReadRules { is_legacy: false, is_legacy_plan: false };
+        Self {
+            label: LABEL_COLUMN,
+            group: None,
+            carried: None,
+            schema,
+            merges_numeric_labels: true,
+            skips_missing_labels: true,
+            rules,
+        }
+    }
 }
 
 fn load_with_options(path: &Path, columns: ColumnOptions<'_>) -> Result<Data, DataError> {
@@ -386,7 +416,7 @@ fn load_with_options(path: &Path, columns: ColumnOptions<'_>) -> Result<Data, Da
         return Err(DataError::NoSuchPath { path: path.to_owned(), source });
     }
     let test_path = columns.schema.test_path.as_deref().map(Path::new);
-    let (train, test, names) = match TextFiles::find(path, test_path)? {
+    let (train, test, names) = match TextFiles::find(path, test_path, columns.rules)? {
         Some(files) if files.test.is_empty() => table::load_with_holdout(&files.train, columns)?,
         Some(files) => table::load_train_and_test(&files.train, &files.test, columns)?,
         None => return load_images(path, columns),
@@ -505,14 +535,8 @@ mod tests {
         assert!(error(directory.path()).contains("no test.csv in "));
         std::fs::rename(directory.path().join("train.csv"), directory.path().join("test.csv")).unwrap();
         assert!(error(directory.path()).contains("no train.csv in "));
-        let grouped = ColumnOptions {
-            label: LABEL_COLUMN,
-            group: Some("writer"),
-            carried: None,
-            schema: &Schema::default(),
-            merges_numeric_labels: true,
-            skips_missing_labels: true,
-        };
+        let schema = Schema::default();
+        let grouped = ColumnOptions { group: Some("writer"), ..ColumnOptions::new(&schema) };
         let columns = load_with_options(Path::new(MNIST), grouped).unwrap_err().to_string();
         assert!(columns.contains("mnist contains IDX files, which have no column writer; "), "{columns}");
     }

@@ -6,6 +6,7 @@
 
 use windlass_common::plan::DecimalSeparator;
 
+use super::record::Record;
 use super::text::decode;
 
 /// The powers of ten that f32 holds exactly.
@@ -72,6 +73,16 @@ impl NumberParser {
         let [point, comma] = self.first_ambiguous.clone();
         let point = point.filter(|_| matches!(separator, b';' | b'\t'));
         if self.first_unambiguous.is_some() { None } else { comma.or(point) }
+    }
+
+    /// Like [`parse`](Self::parse), but takes the numbers of a Parquet file as they are.
+    #[inline(always)]
+    pub(super) fn read(&mut self, record: &Record, column: usize, line: u64) -> Result<f32, CellError> {
+        match record.stored_number(column) {
+            number if number.is_infinite() => self.parse(&record[column], line),
+            number if number.is_nan() => Err(CellError::Missing),
+            number => Ok(number),
+        }
     }
 
     /// Parses a cell as a finite number, and records what it reveals about the decimal separator.

@@ -1,13 +1,12 @@
 //! Finds the columns and the label of a new run's training file.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 
-use super::DataError;
 use super::layout::{FileKind, FileLayout};
 use super::names::NameIndex;
 use super::record::Record;
 use super::text::decode;
+use super::{DataError, TableFile};
 
 /// Names that suggest a label, although too weakly to choose the column without asking.
 const LIKELY_LABELS: &str =
@@ -32,7 +31,7 @@ impl Overview {
     ///
     /// # Errors
     /// If the file is unreadable or empty.
-    pub fn read(file: &Path, label: &str) -> Result<Self, DataError> {
+    pub fn read(file: &TableFile, label: &str) -> Result<Self, DataError> {
         let (plain, named) = (FileLayout::read(file, None)?, FileLayout::read(file, Some(label))?);
         if named.kind == FileKind::Libsvm {
             return Ok(Self { kind: named.kind, columns: Vec::new(), label: Ok(0) });
@@ -47,8 +46,9 @@ impl Overview {
                 && named.sample(file).take(SAMPLE_ROWS).filter(repeats).count() > 1
         });
         let layout = if is_value || position(label, plain.names.len()).is_some() { plain } else { named };
+        let layout = layout.without_hidden(|name, _| name.eq_ignore_ascii_case(label));
         if layout.width() == 0 {
-            return Err(DataError::Empty { file: file.to_owned(), what: "header row" });
+            return Err(DataError::Empty { file: file.to_path_buf(), what: "header row" });
         }
         let found = NameIndex::new(&layout.names).find(label).or_else(|| position(label, layout.names.len()));
         let likely = || likely_label(&layout, label, &Vec::from_iter(layout.sample(file).take(SAMPLE_ROWS)));

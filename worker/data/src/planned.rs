@@ -1,6 +1,6 @@
 //! Loads and partitions a run's data according to its plan, identically in every process.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use windlass_common::ids::WorkerId;
 use windlass_common::plan::{Partition, Plan};
@@ -8,7 +8,8 @@ use windlass_common::plan::{Partition, Plan};
 use super::inference::{Extent, Inference, infer};
 use super::partition::{ClientPartitions, DataPartitionError, hold_out, partition_dataset};
 use super::{
-    ColumnOptions, Data, DataError, Dataset, PartitionedDataset, TextFiles, idx, load_with_options, table,
+    ColumnOptions, Data, DataError, Dataset, PartitionedDataset, ReadRules, TableFile, TextFiles, idx,
+    load_with_options, table,
 };
 
 impl<'a> ColumnOptions<'a> {
@@ -22,6 +23,7 @@ impl<'a> ColumnOptions<'a> {
             merges_numeric_labels: plan.format > 2,
             // Up to format 12, `NA` is a class.
             skips_missing_labels: plan.format > 12,
+            rules: ReadRules::of(plan),
         }
     }
 }
@@ -42,7 +44,7 @@ pub fn load_for_plan(plan: &Plan, path: &Path) -> Result<Data, DataError> {
 ///
 /// # Errors
 /// If a file is malformed, or lacks a column that the plan names.
-pub fn infer_parts(plan: &Plan, files: &[PathBuf], extent: Extent) -> Result<Inference, DataError> {
+pub fn infer_parts(plan: &Plan, files: &[TableFile], extent: Extent) -> Result<Inference, DataError> {
     infer(files, ColumnOptions::from_plan(plan), extent)
 }
 
@@ -57,7 +59,7 @@ pub fn load_test_examples(plan: &Plan, path: &Path) -> Result<Dataset, DataError
     {
         return Ok(examples);
     }
-    table::load_all(&TextFiles::of_test(path)?, ColumnOptions::from_plan(plan))
+    table::load_all(&TextFiles::of_test(path, ReadRules::of(plan))?, ColumnOptions::from_plan(plan))
 }
 
 /// Loads examples that need no labels, and returns them with the cells of the column with this name or position.
@@ -70,7 +72,7 @@ pub fn load_unlabeled_with_ids(
     id_column: Option<&str>,
 ) -> Result<(Dataset, Vec<String>), DataError> {
     table::load_features(
-        &TextFiles::of_test(file)?,
+        &TextFiles::of_test(file, ReadRules::of(plan))?,
         ColumnOptions { carried: id_column, ..ColumnOptions::from_plan(plan) },
     )
 }

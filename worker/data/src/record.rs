@@ -1,8 +1,14 @@
-//! Holds the cells of one record of a text file.
+//! Holds the cells of one record of a file.
 
 use std::ops::Index;
+use std::rc::Rc;
 
 use windlass_common::kernels::bits::pack_bits;
+
+use super::parquet::Batch;
+
+/// The [stored number](Record::stored_number) of a cell whose text has to be parsed.
+pub(super) const AS_TEXT: f32 = f32::INFINITY;
 
 /// The cells of a record. A line without quotes becomes one without a copy of each cell, unlike with the
 /// `csv` crate's records.
@@ -15,6 +21,8 @@ pub(super) struct Record {
     /// The number of line breaks within cells.
     line_breaks: usize,
     pub(super) quoting: Quoting,
+    /// A row of a Parquet file is a row of a batch instead.
+    pub(super) stored: Option<(Rc<Batch>, usize)>,
 }
 
 /// How well the cells that span several lines are quoted.
@@ -30,7 +38,26 @@ pub(super) enum Quoting {
 
 impl Record {
     pub(super) fn len(&self) -> usize {
-        self.ends.len()
+        self.stored.as_ref().map_or(self.ends.len(), |(batch, _)| batch.width())
+    }
+
+    /// The number that a Parquet file has in a cell, or NaN for a null. Any infinite number means [`AS_TEXT`].
+    #[inline]
+    pub(super) fn stored_number(&self, index: usize) -> f32 {
+        self.stored.as_ref().map_or(AS_TEXT, |(batch, row)| batch.number(*row, index))
+    }
+
+    /// The hash of a cell that is in the dictionary of a Parquet column. Each entry is hashed only once, so a column must
+    /// have only one `hash`.
+    #[inline(always)]
+    pub(super) fn stored_id(&self, index: usize, hash: impl Fn(&[u8]) -> u64) -> Option<u64> {
+        self.stored.as_ref().and_then(|(batch, row)| batch.id(*row, index, hash))
+    }
+
+    /// Whether all cells are empty, as in the rows that spreadsheets write below a table.
+    pub(super) fn is_blank(&self) -> bool {
+        (0..self.len())
+            .all(|index| !self.stored_number(index).is_finite() && self[index].trim_ascii().is_empty())
     }
 
     pub(super) fn get(&self, index: usize) -> Option<&[u8]> {
@@ -41,7 +68,7 @@ impl Record {
         (0..self.len()).map(|index| &self[index])
     }
 
-    /// All cells, with one byte between any two.
+    /// All cells of a text file, with one byte between any two.
     pub(super) fn as_slice(&self) -> &[u8] {
         &self.bytes[..self.bytes.len().saturating_sub(1)]
     }
@@ -85,8 +112,11 @@ impl Record {
 impl Index<usize> for Record {
     type Output = [u8];
 
-    #[inline]
+    #[inline(always)]
     fn index(&self, index: usize) -> &[u8] {
+        if let Some((batch, row)) = &self.stored {
+            return batch.cell(*row, index);
+        }
         &self.bytes[index.checked_sub(1).map_or(0, |before| self.ends[before] + 1)..self.ends[index]]
     }
 }

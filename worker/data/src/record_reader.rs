@@ -12,6 +12,10 @@ const BUFFER_BYTES: usize = 1 << 16;
 /// The limit on a line or a cell, which an unclosed quote would otherwise extend over the rest of a large file.
 const LINE_BYTES_MAX: usize = 1 << 28;
 
+/// Spark writes `\"` instead of `""` within a quoted cell, and doubles its backslashes.
+pub(super) const USUAL_ESCAPES: &[u8] = b"\"\\";
+pub(super) const SPARK_ESCAPES: &[u8] = b"\\\"";
+
 /// What separates the cells of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Separator {
@@ -40,6 +44,8 @@ pub(super) struct RecordReader<R> {
     separator: Separator,
     /// The parser of the records with quotes, once there has been one.
     quoted: Option<Box<csv_core::Reader>>,
+    /// The characters that may precede a quote within a cell, of which the first is preferred.
+    pub(super) escapes: &'static [u8],
     line: Vec<u8>,
     /// The numbers of bytes and of lines up to the end of the last record.
     pub(super) bytes: u64,
@@ -51,7 +57,16 @@ pub(super) struct RecordReader<R> {
 impl<R: Read> RecordReader<R> {
     pub(super) fn new(text: R, separator: Separator) -> Self {
         let text = BufReader::with_capacity(BUFFER_BYTES, text);
-        Self { text, separator, quoted: None, line: Vec::new(), bytes: 0, lines: 0, first_line: 0 }
+        Self {
+            text,
+            separator,
+            quoted: None,
+            escapes: USUAL_ESCAPES,
+            line: Vec::new(),
+            bytes: 0,
+            lines: 0,
+            first_line: 0,
+        }
     }
 
     /// Reads the next record. Returns false at the end of the text.
@@ -99,10 +114,12 @@ impl<R: Read> RecordReader<R> {
             .take()
             .unwrap_or_else(|| Box::new(csv_core::ReaderBuilder::new().delimiter(delimiter).build()));
         let (mut position, mut cell, mut piece) = (0, Vec::new(), [0; 256]);
+        self.double_escaped_quotes(delimiter, false);
         loop {
             if position == self.line.len() {
                 // An empty line tells the parser that the text has ended.
                 self.read_line()?;
+                self.double_escaped_quotes(delimiter, true);
                 position = 0;
             }
             let (result, read, written) = parser.read_field(&self.line[position..], &mut piece);
@@ -126,6 +143,60 @@ impl<R: Read> RecordReader<R> {
             }
         }
     }
+
+    /// Rewrites the current line with the usual quotes. `is_quoted` tells whether it begins within a cell.
+    fn double_escaped_quotes(&mut self, separator: u8, is_quoted: bool) {
+        if let Some((_, line)) = best_reading(&self.line, separator, self.escapes, is_quoted) {
+            self.line = line;
+        }
+    }
+}
+
+/// Whether a text has a line that only Spark's escapes explain.
+pub(super) fn has_spark_escapes(text: &[u8], separator: u8) -> bool {
+    let mut lines = text.split_inclusive(|&byte| byte == b'\n').filter(|line| line.ends_with(b"\n"));
+    memchr(b'\\', text).is_some()
+        && lines.any(|line| matches!(best_reading(line, separator, USUAL_ESCAPES, false), Some((b'\\', _))))
+}
+
+/// For a line with a backslash, returns the first escape that completes its record or else makes it valid, and the
+/// converted line.
+fn best_reading(line: &[u8], separator: u8, escapes: &[u8], is_quoted: bool) -> Option<(u8, Vec<u8>)> {
+    memchr(b'\\', line)?;
+    let readings = escapes
+        .iter()
+        .filter_map(|&escape| Some((escape, with_doubled_quotes(line, separator, escape, is_quoted)?)));
+    readings.min_by_key(|(_, (_, is_open))| *is_open).map(|(escape, (line, _))| (escape, line))
+}
+
+/// Converts a line in which `escape` precedes the quotes within cells, and returns whether it ends within a cell. Returns
+/// `None` if any other quote is not at the edge of a cell.
+fn with_doubled_quotes(
+    mut rest: &[u8],
+    separator: u8,
+    escape: u8,
+    mut is_quoted: bool,
+) -> Option<(Vec<u8>, bool)> {
+    let mut line = Vec::with_capacity(rest.len());
+    while let [byte, tail @ ..] = rest {
+        let is_escape =
+            is_quoted && *byte == escape && tail.first().is_some_and(|&next| next == b'"' || next == escape);
+        if is_escape {
+            line.extend_from_slice(if tail[0] == b'"' { b"\"\"" } else { b"\\" });
+            rest = &tail[1..];
+            continue;
+        }
+        if *byte == b'"' {
+            let outside = if is_quoted { tail.first() } else { line.last() };
+            if outside.is_some_and(|&other| other != separator && other != b'\n') {
+                return None;
+            }
+            is_quoted = !is_quoted;
+        }
+        line.push(*byte);
+        rest = tail;
+    }
+    Some((line, is_quoted))
 }
 
 /// The records at the start of a text.
@@ -135,11 +206,6 @@ pub(super) fn records_in(start: &[u8], separator: Separator) -> impl Iterator<It
         let mut record = Record::default();
         reader.read(&mut record).ok()?.then_some(record)
     })
-}
-
-/// Whether all cells are empty, as in the rows that spreadsheets write below a table.
-pub(super) fn is_blank(row: &Record) -> bool {
-    row.iter().all(|cell| cell.trim_ascii().is_empty())
 }
 
 /// Whether a stray quote has swallowed the following rows, up to the end of the file or another stray quote. A cell

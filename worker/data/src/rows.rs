@@ -9,15 +9,16 @@ use std::rc::Rc;
 use windlass_common::plan::FilePosition;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::DataError;
 use super::columns::ColumnRole;
 use super::layout::{FileKind, FileLayout, is_number};
 use super::numbers::is_missing;
+use super::parquet::Origin;
 use super::record::Record;
-use super::record_reader::{has_open_quote, is_blank};
+use super::record_reader::has_open_quote;
 use super::records::Records;
 use super::table::quote;
 use super::text::decode;
+use super::{DataError, TableFile};
 
 /// Markers of a missing number that are also common classes, as in `+` and `-`.
 const CLASS_LIKE_MARKERS: [&str; 3] = ["none", "-", "."];
@@ -27,8 +28,10 @@ const SAMPLE_ROWS: usize = 1000;
 /// What the rows of one file look like.
 #[derive(Debug)]
 pub(super) struct RowFormat {
-    pub(super) path: PathBuf,
+    pub(super) path: TableFile,
     pub(super) layout: FileLayout,
+    /// The columns that are read from a Parquet file.
+    needed: Vec<usize>,
     /// The number of columns that have a name, and the least number of cells.
     named: usize,
     width: usize,
@@ -47,12 +50,14 @@ impl RowFormat {
     /// # Errors
     /// If a column that is needed has lists.
     pub(super) fn new(
-        path: &Path,
+        path: &TableFile,
         layout: FileLayout,
         roles: &[ColumnRole],
         classes: Option<&[String]>,
     ) -> Result<Rc<Self>, DataError> {
-        if let Some(&column) = layout.nested.iter().find(|&&column| roles[column] != ColumnRole::Dropped) {
+        let is_used = |column: &usize| !matches!(roles[*column], ColumnRole::Dropped | ColumnRole::Unused);
+        let is_nested = |column: &usize| layout.origins.get(*column) == Some(&Origin::Nested);
+        if let Some(column) = (0..roles.len()).filter(is_used).find(is_nested) {
             let name = quote(&layout.names[column]);
             let hint = format!("pass `--drop-column {name:?}`, or give each element a column of its own");
             return Err(DataError::invalid(path, None, format!("column {name:?} has lists or maps"), &hint));
@@ -60,7 +65,8 @@ impl RowFormat {
         let markers =
             |classes: &[String]| classes.iter().filter(|class| is_missing(class)).cloned().collect();
         Ok(Rc::new(Self {
-            path: path.to_owned(),
+            path: path.clone(),
+            needed: (0..roles.len()).filter(|column| is_used(column) || path.rules.is_legacy).collect(),
             named: layout.named_columns(),
             width: layout.width(),
             unnamed: (0..layout.width()).filter(|&index| roles[index] == ColumnRole::Unused).collect(),
@@ -75,14 +81,17 @@ impl RowFormat {
     /// an example too, whose features are all missing.
     fn is_example(&self, row: &Record, line: u64) -> Result<bool, DataError> {
         let (file, width) = (&self.path, self.width);
+        if self.layout.is_parquet {
+            return Ok(true);
+        }
         if self.layout.kind == FileKind::Libsvm {
             return Ok(!row[0].starts_with(b"#"));
         }
-        if is_blank(row) && (self.label_column.is_some() || row.len() < width || width == 0) {
+        if row.is_blank() && (self.label_column.is_some() || row.len() < width || width == 0) {
             return Ok(false);
         }
         if has_open_quote(row, self.layout.separator, self.named) {
-            return Err(DataError::OpenQuote { file: file.clone(), line });
+            return Err(DataError::OpenQuote { file: file.to_path_buf(), line });
         }
         // A cell without a column name must be empty, as it is after a trailing comma.
         let mut extra =
@@ -90,16 +99,16 @@ impl RowFormat {
         if row.len() < width || extra.any(|cell| !cell.trim_ascii().is_empty()) {
             let origin = if self.layout.kind == FileKind::Header { "the header" } else { "the first row" };
             let reason = format!("line {line} has {} cells, but {origin} has {width}", row.len());
-            return Err(DataError::Csv { file: file.clone(), reason });
+            return Err(DataError::Csv { file: file.to_path_buf(), reason });
         }
         Ok(true)
     }
 
-    fn is_missing_label(&self, cell: &[u8], column: usize) -> bool {
-        if cell.first().is_some_and(u8::is_ascii_digit) {
+    fn is_missing_label(&self, row: &Record, column: usize) -> bool {
+        if row.stored_number(column).is_finite() || row[column].first().is_some_and(u8::is_ascii_digit) {
             return false;
         }
-        let text = decode(cell);
+        let text = decode(&row[column]);
         let Some(classes) = self.marker_classes.as_ref().filter(|_| !text.is_empty()) else {
             return text.is_empty();
         };
@@ -156,20 +165,20 @@ pub(super) struct RowReader {
     /// The position after the current row.
     pub(super) position: FilePosition,
     pub(super) unlabeled: Unlabeled,
-    records: Records,
+    pub(super) records: Records,
 }
 
 impl RowReader {
     /// Opens a file before its first row.
     pub(super) fn at_start(format: Rc<RowFormat>) -> Result<Self, DataError> {
-        let records = Records::of_data(&format.path, &format.layout)?;
-        let (bytes, lines) = records.end();
+        let records = Records::of_data(&format.path, &format.layout, &format.needed)?;
+        let (_, bytes, lines) = records.place();
         Ok(Self::new(format, records, FilePosition { bytes, lines, ..FilePosition::default() }))
     }
 
     /// Opens a file at a position that an earlier reader has had.
     pub(super) fn at(format: Rc<RowFormat>, position: FilePosition) -> Result<Self, DataError> {
-        let records = Records::open(&format.path, &format.layout, position)?;
+        let records = Records::open(&format.path, &format.layout, &format.needed, position)?;
         Ok(Self::new(format, records, position))
     }
 
@@ -180,27 +189,45 @@ impl RowReader {
 
     /// Whether the file has to be decoded from its start to reach a position.
     pub(super) fn is_sequential(&self) -> bool {
-        self.records.is_sequential
+        matches!(self.records, Records::Text(_, true))
+    }
+
+    /// Makes a column that has no role available to [`cell`](Self::cell). This must precede the first row.
+    pub(super) fn carry(&mut self, column: usize) {
+        if let Records::Parquet(reader, _) = &mut self.records {
+            reader.request(column);
+        }
+    }
+
+    /// The checksum of all positions in a Parquet file. It covers whole columns, so that rows can be skipped.
+    pub(super) fn column_checksum(&self) -> Result<Option<u32>, DataError> {
+        match &self.records {
+            Records::Parquet(reader, _) if !self.format.path.rules.is_legacy => reader.checksum().map(Some),
+            _ => Ok(None),
+        }
     }
 
     /// Moves to the next row. Returns false at the end of the file.
     pub(super) fn advance(&mut self) -> Result<bool, DataError> {
         let format = &*self.format;
         while self.records.read(&format.path, &mut self.record)? {
-            self.line = self.records.line();
+            let (line, bytes, lines) = self.records.place();
+            self.line = line;
             if !format.is_example(&self.record, self.line)? {
                 continue;
             }
-            if format.label_column.is_some_and(|column| format.is_missing_label(&self.record[column], column))
-            {
+            if format.label_column.is_some_and(|column| format.is_missing_label(&self.record, column)) {
                 self.unlabeled.rows += 1;
-                self.unlabeled.first.get_or_insert_with(|| (format.path.clone(), self.line));
+                self.unlabeled.first.get_or_insert_with(|| (format.path.to_path_buf(), self.line));
                 continue;
             }
-            (self.position.bytes, self.position.lines) = self.records.end();
-            self.position.rows += 1;
-            self.position.checksum =
-                xxh3_64_with_seed(self.record.as_slice(), self.position.checksum.into()) as u32;
+            let hash = |text: &[u8]| xxh3_64_with_seed(text, self.position.checksum.into()) as u32;
+            let checksum = match (format.layout.is_parquet, format.path.rules.is_legacy) {
+                (false, _) => hash(self.record.as_slice()),
+                (true, true) => hash(&Vec::from_iter(self.record.iter()).join(&b' ')),
+                (true, false) => self.position.checksum,
+            };
+            self.position = FilePosition { rows: self.position.rows + 1, bytes, lines, checksum };
             return Ok(true);
         }
         Ok(false)
@@ -222,7 +249,7 @@ impl RowReader {
     }
 
     pub(super) fn repeated_header(&self) -> DataError {
-        DataError::RepeatedHeader { file: self.format.path.clone(), line: self.line }
+        DataError::RepeatedHeader { file: self.format.path.to_path_buf(), line: self.line }
     }
 
     /// An error that points to the current row.

@@ -7,7 +7,8 @@ use windlass_common::wire::Moments;
 
 use super::names::NameIndex;
 use super::{
-    DataError, Overview, TextFiles, load_for_plan, load_test_examples, preview_names, select_columns,
+    DataError, Overview, ReadRules, TableFile, TextFiles, load_for_plan, load_test_examples, preview_names,
+    select_columns,
 };
 
 /// How a site reads its data, and what it reveals about them. The default changes nothing.
@@ -85,8 +86,8 @@ impl SiteDataOptions {
             return Ok(local);
         }
         let files = match self.validates_only {
-            true => TextFiles::of_test(path).ok(),
-            false => TextFiles::find(path, None)?.map(|files| files.train),
+            true => TextFiles::of_test(path, ReadRules::of(plan)).ok(),
+            false => TextFiles::find(path, None, ReadRules::of(plan))?.map(|files| files.train),
         };
         let (schema, file) = (&mut local.data.schema, files.into_iter().flatten().next());
         let Some(file) = file.filter(|_| !schema.features.is_empty()) else {
@@ -102,7 +103,7 @@ impl SiteDataOptions {
         Ok(local)
     }
 
-    fn dropped_names(&self, plan: &Plan, file: &Path) -> Result<Vec<String>, DataError> {
+    fn dropped_names(&self, plan: &Plan, file: &TableFile) -> Result<Vec<String>, DataError> {
         let columns = Overview::read(file, &plan.data.label_column)?.columns;
         let needed =
             Vec::from_iter(plan.data.schema.features.iter().chain([&plan.data.label_column]).cloned());

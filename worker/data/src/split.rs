@@ -1,5 +1,6 @@
 //! Takes subsets of a dataset, such as the examples held out for validation.
 
+use super::holdout::{Holdout, TEST_ONE_IN};
 use super::partition::permutation;
 use super::{Data, DataError, Dataset, Features, Groups};
 
@@ -7,17 +8,22 @@ use super::{Data, DataError, Dataset, Features, Groups};
 /// every machine.
 const HOLD_OUT_SEED: u64 = 0;
 
-/// Splits the indices `0..examples` into `held` held-out indices and the rest, both in ascending order. The
-/// held-out indices are a prefix of a permutation that depends only on `examples`.
-///
-/// # Panics
-/// If `held` is greater than `examples`.
-pub(super) fn hold_out(examples: u32, held: usize) -> (Vec<u32>, Vec<u32>) {
-    let mut order = permutation(HOLD_OUT_SEED, examples);
-    let mut rest = order.split_off(held);
-    order.sort_unstable();
-    rest.sort_unstable();
-    (order, rest)
+/// Returns the ascending indices of the examples that are held out, and of the rest. Those are a test set, or so many
+/// for `validation`. Without the `hashes` of a table's rows, they are a prefix of a permutation that depends only on the
+/// number of `examples`, which has 32 bits.
+pub(super) fn hold_out(examples: usize, hashes: &[u64], validation: Option<usize>) -> (Vec<u32>, Vec<u32>) {
+    let mut held = if hashes.is_empty() {
+        let count = validation.unwrap_or((examples / TEST_ONE_IN as usize).max(1));
+        permutation(HOLD_OUT_SEED, examples as u32)[..count].to_vec()
+    } else {
+        let mut holdout = validation.map_or(Holdout::new(usize::MAX, 0), |count| Holdout::new(0, count));
+        hashes.iter().for_each(|&hash| holdout.add(hash));
+        holdout.finish().concat()
+    };
+    held.sort_unstable();
+    let mut skipped = held.iter().peekable();
+    let rest = (0..examples as u32).filter(|example| skipped.next_if_eq(&example).is_none()).collect();
+    (held, rest)
 }
 
 impl Dataset {
@@ -35,17 +41,17 @@ impl Dataset {
         let groups = self.groups.as_ref().map(|groups| groups.subset(indices));
         Self {
             groups,
+            hashes: indices.iter().filter_map(|&index| self.hashes.get(index as usize).copied()).collect(),
             feature_count: self.feature_count,
             one_hot: self.one_hot.clone(),
             ..Self::new(features, labels, self.classes)
         }
     }
 
-    /// Splits off `count` held-out examples without groups, and returns the rest and those. The rest takes over what
+    /// Splits off a test set or so many validation examples, without groups, and returns the rest and those. The rest takes over what
     /// there is to report about the files.
-    pub(super) fn split_off_held_out(self, count: usize) -> (Self, Self) {
-        // The cast is lossless, because loading checks that the number of examples fits in 32 bits.
-        let (held, rest) = hold_out(self.len() as u32, count);
+    pub(super) fn split_off_held_out(self, validation: Option<usize>) -> (Self, Self) {
+        let (held, rest) = hold_out(self.len(), &self.hashes, validation);
         let (held, rest) = (Self { groups: None, ..self.subset(&held) }, self.subset(&rest));
         (Self { warnings: self.warnings, filled_cells: self.filled_cells, ..rest }, held)
     }
@@ -79,8 +85,7 @@ impl Groups {
 impl Data {
     /// Replaces the test set with `examples` examples that are removed from the training set.
     ///
-    /// The held-out examples are a prefix of a permutation that depends only on the number of training
-    /// examples. Both sets stay in file order. The data's fingerprint changes.
+    /// Both sets stay in file order. The data's fingerprint changes.
     ///
     /// # Errors
     /// If `examples` is 0, or would leave no training examples.
@@ -89,7 +94,7 @@ impl Data {
         if examples == 0 || examples >= found as u64 {
             return Err(DataError::Validation { sought: examples, found, source_path: self.source });
         }
-        let (train, test) = self.train.split_off_held_out(examples as usize);
+        let (train, test) = self.train.split_off_held_out(Some(examples as usize));
         Ok(Self { train, test, ..self })
     }
 }
@@ -137,8 +142,8 @@ mod tests {
 
     #[test]
     fn smaller_validation_set_is_subset_of_larger() {
-        let (few, _) = hold_out(1000, 100);
-        let (many, _) = hold_out(1000, 300);
+        let (few, _) = hold_out(1000, &[], Some(100));
+        let (many, _) = hold_out(1000, &[], Some(300));
         assert!(few.iter().all(|example| many.contains(example)));
         assert_ne!(few, (0..100).collect::<Vec<_>>());
     }

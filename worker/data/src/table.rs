@@ -4,30 +4,29 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
 use windlass_common::plan::{DecimalSeparator, Schema};
+use xxhash_rust::xxh3::xxh3_64;
 
-use super::columns::{ColumnRole, ExpectedSchema, FileRole, TableFormat, find_carried, preview_names};
+use super::columns::{ColumnRole, ExpectedSchema, FileRole, TableFormat, preview_names};
 use super::dictionary::{DictionaryColumn, DictionaryEntry};
 use super::encoding::ColumnEncoder;
+use super::holdout::{category_id, label_term, number_term};
 use super::names::{NameIndex, simplified};
 use super::numbers::{CellError, NumberParser};
 use super::one_hot::{OneHot, input_rows};
-use super::record_reader::is_blank;
 use super::rows::{RowReader, Unlabeled};
 use super::text::decode;
 use super::{
     BYTES_MAX, CLASSES_MAX, ColumnOptions, DataError, DataNames, Dataset, EXAMPLES_MAX, FEATURES_MAX,
-    Features,
+    Features, ReadRules, TableFile, check_memory,
 };
 
-/// Without a test file, one example in this many is held out for testing. MNIST has the same ratio.
-const TEST_ONE_IN: usize = 6;
 /// The maximum number of characters of a cell that an error message quotes.
 const QUOTED_CHARS_MAX: usize = 40;
 
 /// Loads training and test examples from files with the same columns.
 pub(super) fn load_train_and_test(
-    train: &[PathBuf],
-    test: &[PathBuf],
+    train: &[TableFile],
+    test: &[TableFile],
     columns: ColumnOptions<'_>,
 ) -> Result<(Dataset, Dataset, DataNames), DataError> {
     let from_plan = ExpectedSchema::from_schema_if_named(columns.schema);
@@ -45,26 +44,25 @@ pub(super) fn load_train_and_test(
     Ok((train.into_dataset(wanted)?, test.into_dataset(wanted)?, names))
 }
 
-/// Loads files and holds out a sixth of their examples, but at least one, as the test set.
+/// Loads files and holds out about a sixth of their examples as the test set.
 pub(super) fn load_with_holdout(
-    files: &[PathBuf],
+    files: &[TableFile],
     columns: ColumnOptions<'_>,
 ) -> Result<(Dataset, Dataset, DataNames), DataError> {
     let from_plan = ExpectedSchema::from_schema_if_named(columns.schema);
     let table =
         CsvTable::open(files, columns, FileRole { has_owners: true, has_labels: true, expected: from_plan })?;
-    let examples = table.labels.row_codes.len();
-    if examples < 2 {
+    if table.labels.row_codes.len() < 2 {
         return Err(DataError::TooFewToHoldOut { file: table.file });
     }
     let names = table.names(columns.schema);
     let whole = table.into_dataset(ExpectedSchema::from_names(&names))?;
-    let (train, test) = whole.split_off_held_out((examples / TEST_ONE_IN).max(1));
+    let (train, test) = whole.split_off_held_out(None);
     Ok((train, test, names))
 }
 
 /// Loads all examples of some files, using the classes and features that the schema lists.
-pub(super) fn load_all(files: &[PathBuf], columns: ColumnOptions<'_>) -> Result<Dataset, DataError> {
+pub(super) fn load_all(files: &[TableFile], columns: ColumnOptions<'_>) -> Result<Dataset, DataError> {
     let wanted = ExpectedSchema::from_schema(columns.schema);
     CsvTable::open(files, columns, FileRole { has_owners: false, has_labels: true, expected: Some(wanted) })?
         .into_dataset(wanted)
@@ -73,7 +71,7 @@ pub(super) fn load_all(files: &[PathBuf], columns: ColumnOptions<'_>) -> Result<
 /// Loads only the features of some files, which need no label column. Every example gets class 0. Also returns
 /// the cells of the column that is carried along.
 pub(super) fn load_features(
-    files: &[PathBuf],
+    files: &[TableFile],
     columns: ColumnOptions<'_>,
 ) -> Result<(Dataset, Vec<String>), DataError> {
     let wanted = ExpectedSchema::from_schema(columns.schema);
@@ -92,6 +90,9 @@ pub(super) fn load_features(
 struct CsvTable {
     /// The first file.
     file: PathBuf,
+    rules: ReadRules,
+    /// The hash of each training row, unless rows are held out by their position.
+    hashes: Vec<u64>,
     /// The names of the feature columns.
     feature_names: Vec<String>,
     /// The number of inputs per row, after one-hot encoding.
@@ -127,7 +128,7 @@ impl From<DataError> for ReadFailure {
 
 impl CsvTable {
     /// Reads all files, whose columns are matched to those of the first.
-    fn open(files: &[PathBuf], columns: ColumnOptions<'_>, role: FileRole<'_>) -> Result<Self, DataError> {
+    fn open(files: &[TableFile], columns: ColumnOptions<'_>, role: FileRole<'_>) -> Result<Self, DataError> {
         let (mut whole, origin) = (None::<Self>, files[0].display().to_string());
         for file in files {
             let expected = whole.as_ref().map(|whole| {
@@ -150,12 +151,15 @@ impl CsvTable {
             }
         }
         let mut table =
-            whole.ok_or_else(|| DataError::Empty { file: files[0].clone(), what: "header row" })?;
+            whole.ok_or_else(|| DataError::Empty { file: files[0].to_path_buf(), what: "header row" })?;
         if table.labels.row_codes.is_empty() {
             return Err(table.unlabeled.no_examples(&files[0]));
         }
         if role.has_labels {
-            table.dictionaries().for_each(|column| column.merge_equivalent(None));
+            table.merge_equivalent(None);
+        }
+        if role.has_owners && !table.rules.is_legacy {
+            table.hashes = table.row_hashes(columns.schema);
         }
         DataError::check_limit(
             &table.file,
@@ -214,16 +218,16 @@ impl CsvTable {
         (decimal, is_known): (DecimalSeparator, bool),
     ) -> Result<Self, ReadFailure> {
         let (file, layout, features) = (&format.rows.path, &format.rows.layout, &format.features);
-        let carried = columns.carried.map(|flag| find_carried(file, &layout.names, flag)).transpose()?;
         let mut table = Self::new(file, features, columns, role)?;
-        let mut encoders = ColumnEncoder::for_columns(features, columns.schema);
+        let mut encoders = ColumnEncoder::for_columns(features, columns.schema, file.rules);
         let (mut reader, mut numbers) =
             (RowReader::at_start(format.rows.clone())?, NumberParser::new(decimal));
+        format.carried.inspect(|&column| reader.carry(column));
         let accepts_blank = columns.schema.missing.is_some()
             || features.iter().all(|column| columns.schema.categories.contains_key(column));
         let (mut first_blank, mut first_header) = (None, None);
         while reader.advance()? {
-            if !accepts_blank && is_blank(&reader.record) {
+            if !accepts_blank && reader.record.is_blank() {
                 first_blank.get_or_insert(reader.line);
                 continue;
             }
@@ -231,7 +235,7 @@ impl CsvTable {
             if !columns.schema.categories.is_empty() && reader.is_header() {
                 first_header.get_or_insert(reader.line);
             }
-            table.carried.extend(carried.map(|column| reader.cell(column)));
+            table.carried.extend(format.carried.map(|column| reader.cell(column)));
             table.add_row(&reader, &format.roles, &mut encoders, &mut numbers)?;
         }
         let rows = table.labels.row_codes.len();
@@ -240,12 +244,11 @@ impl CsvTable {
         }
         if let Some(seen) = numbers.ambiguous_cell(layout.separator.byte()).filter(|_| !is_known) {
             let (line, found) = (seen.line, quote(&seen.text));
-            return Err(DataError::Undecided { file: file.clone(), line, found }.into());
+            return Err(DataError::Undecided { file: file.to_path_buf(), line, found }.into());
         }
-        table
-            .dictionaries()
-            .for_each(|column| column.merge_equivalent(columns.merges_numeric_labels.then_some(decimal)));
-        (table.decimal, table.unlabeled) = (numbers.detected_decimal(), reader.unlabeled);
+        table.merge_equivalent(columns.merges_numeric_labels.then_some(decimal));
+        table.decimal = numbers.detected_decimal().or(layout.is_parquet.then_some(decimal));
+        table.unlabeled = reader.unlabeled;
         table.warnings = encoders.iter().filter_map(|encoder| encoder.warning(file, rows)).collect();
         let skipped = first_blank.map(|line| suspicious(file, line, "empty rows get no prediction"));
         let repeated = first_header
@@ -256,7 +259,7 @@ impl CsvTable {
 
     /// A table without rows.
     fn new(
-        file: &Path,
+        file: &TableFile,
         features: &[String],
         columns: ColumnOptions<'_>,
         role: FileRole<'_>,
@@ -265,7 +268,8 @@ impl CsvTable {
         DataError::check_limit(file, "columns", width as u64, FEATURES_MAX)?;
         let group = columns.group.filter(|_| role.has_owners);
         Ok(Self {
-            file: file.to_owned(),
+            file: file.to_path_buf(),
+            rules: file.rules,
             feature_names: features.to_vec(),
             width,
             one_hot: OneHot::new(features, columns.schema),
@@ -283,14 +287,14 @@ impl CsvTable {
     ) -> Result<(), ReadFailure> {
         let start = self.values.len();
         self.values.resize(start + encoders.len(), 0.0);
-        for (position, (cell, role)) in reader.record.iter().zip(roles).enumerate() {
+        for (position, role) in roles.iter().enumerate() {
             match (*role, &mut self.groups) {
                 (ColumnRole::Feature(feature), _) => {
-                    let value = encoders[feature].encode(cell, reader.line, numbers);
+                    let value = encoders[feature].encode(&reader.record, position, reader.line, numbers);
                     self.values[start + feature] =
                         value.map_err(|error| cell_failure(reader, position, error))?;
                 }
-                (ColumnRole::Label, _) => self.add_label(cell, reader.line)?,
+                (ColumnRole::Label, _) => self.add_label(&reader.record[position], reader.line)?,
                 (ColumnRole::Group, Some((_, groups))) => groups.add_client(reader, position)?,
                 _ => {}
             }
@@ -309,14 +313,43 @@ impl CsvTable {
     fn check_size(&self) -> Result<(), DataError> {
         DataError::check_limit(&self.file, "examples", self.labels.row_codes.len() as u64, EXAMPLES_MAX)?;
         if 4 * self.values.len() as u64 > BYTES_MAX {
-            Err(DataError::TooLarge { file: self.file.clone() })
-        } else {
-            Ok(())
+            return Err(DataError::TooLarge { file: self.file.clone() });
         }
+        check_memory(&self.file, 4 * self.values.len() as u64)
     }
 
-    fn dictionaries(&mut self) -> impl Iterator<Item = &mut DictionaryColumn> {
-        std::iter::once(&mut self.labels).chain(self.groups.as_mut().map(|(_, groups)| groups))
+    fn merge_equivalent(&mut self, decimal: Option<DecimalSeparator>) {
+        let columns = std::iter::once(&mut self.labels).chain(self.groups.as_mut().map(|(_, groups)| groups));
+        columns.for_each(|column| column.merge_equivalent(decimal, self.rules));
+    }
+
+    /// The hash of each row. The models with hashed features compute the same, and so hold out the same rows.
+    fn row_hashes(&self, schema: &Schema) -> Vec<u64> {
+        let terms = |name: &String| {
+            let seed = xxh3_64(name.as_bytes());
+            let id = |text: &str| category_id(seed, self.rules.spell(text).as_bytes());
+            let ids = match schema.categories.get(name) {
+                Some(categories) => [0].into_iter().chain(categories.iter().map(|text| id(text))).collect(),
+                None if schema.booleans.contains(name) => vec![id("False"), id("True")],
+                None => Vec::new(),
+            };
+            (seed, ids, id(""))
+        };
+        let columns = Vec::from_iter(self.feature_names.iter().map(terms));
+        let term = |(&value, (seed, ids, missing)): (&f32, &(u64, Vec<u64>, u64))| match ids.is_empty() {
+            true => number_term(*seed, value),
+            false if value.is_nan() => *missing,
+            false => ids[value as usize],
+        };
+        let labels =
+            Vec::from_iter(self.labels.entries.iter().map(|label| {
+                label_term(label.text.parse().unwrap_or(f32::NAN), xxh3_64(label.text.as_bytes()))
+            }));
+        let rows = self.values.chunks_exact(columns.len()).zip(&self.labels.row_codes);
+        rows.map(|(row, &label)| {
+            row.iter().zip(&columns).map(term).fold(labels[label as usize], u64::wrapping_add)
+        })
+        .collect()
     }
 
     /// Returns the class names, the feature names and the fill values for missing features. Those that
@@ -360,7 +393,8 @@ impl CsvTable {
     /// # Errors
     /// If a label is not one of the expected classes.
     fn into_dataset(mut self, wanted: ExpectedSchema<'_>) -> Result<Dataset, DataError> {
-        let index = NameIndex::new(wanted.classes);
+        let index =
+            NameIndex::new(&Vec::from_iter(wanted.classes.iter().map(|class| self.rules.spell(class))));
         let class = |label: &DictionaryEntry| {
             let class = index.find(&label.text).map(|class| class as u32);
             class.ok_or_else(|| DataError::UnknownLabel {
@@ -378,6 +412,7 @@ impl CsvTable {
         let dataset = Dataset {
             warnings: self.warnings,
             filled_cells,
+            hashes: self.hashes,
             feature_count: self.width,
             one_hot: self.one_hot,
             ..dataset
@@ -413,7 +448,7 @@ fn cell_failure(reader: &RowReader, position: usize, cell_error: CellError) -> R
     if reader.is_header() {
         return reader.repeated_header().into();
     }
-    let (file, line) = (reader.format.path.clone(), reader.line);
+    let (file, line) = (reader.format.path.to_path_buf(), reader.line);
     let (column, found) =
         (quote(&reader.format.layout.names[position]), quote(&decode(&reader.record[position])));
     ReadFailure::Error(match cell_error {

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::io::{self, Cursor, Read};
 use std::path::Path;
 
-use encoding_rs::{Encoding, UTF_16BE, UTF_16LE, WINDOWS_1252};
+use encoding_rs::{Encoding, UTF_8, WINDOWS_1252};
 use encoding_rs_io::DecodeReaderBytesBuilder;
 use flate2::read::MultiGzDecoder;
 use unicode_normalization::{UnicodeNormalization, is_nfc};
@@ -18,8 +18,8 @@ pub(super) const LOOKAHEAD_BYTES: u64 = 1 << 20;
 /// The size at which the lookahead buffer stops growing for long headers.
 const LOOKAHEAD_BYTES_MAX: u64 = 1 << 26;
 
-/// The number of bytes from which the encoding is detected.
-const ENCODING_BYTES: usize = 1 << 12;
+/// The number of bytes by which other formats are recognized.
+const SIGNATURE_BYTES: u64 = 1 << 12;
 
 /// The start of a file's text, from which the header and the separator are detected. Lines end with `\n`.
 ///
@@ -37,12 +37,9 @@ impl<'a> TextStart<'a> {
     /// # Errors
     /// If the file is unreadable, or is not text.
     pub(super) fn read(path: &'a Path, file: &SharedFile) -> Result<Self, DataError> {
-        let Decoded { reader, start, .. } =
-            Decoded::open(file, 0).map_err(|error| read_error(path, error))?;
-        foreign::check_known(path, &start)?;
-        if detect_utf_16(&start).is_none() {
-            foreign::check_text(path, &start)?;
-        }
+        let (reader, _) = open_decoded(file, 0).map_err(|error| read_error(path, error))?;
+        let (start, reader) = peek(reader, SIGNATURE_BYTES).map_err(|error| read_error(path, error))?;
+        foreign::check(path, &start)?;
         let mut this = Self { path, text: Vec::new(), rest: NewlineNormalizer::new(reader, false) };
         this.look_ahead(LOOKAHEAD_BYTES)?;
         if this.text.starts_with(b"\xef\xbb\xbf") {
@@ -67,64 +64,35 @@ impl<'a> TextStart<'a> {
 pub(super) fn open_at(file: &SharedFile, offset: u64) -> io::Result<(Box<dyn Read>, bool)> {
     // The byte before the offset may begin a line ending of two bytes.
     let sought = offset.saturating_sub(1);
-    let Decoded { reader, is_sequential, .. } = Decoded::open(file, sought)?;
+    let (reader, is_sequential) = open_decoded(file, sought)?;
     let mut text = NewlineNormalizer::new(reader, true);
     let skipped = if is_sequential { offset } else { offset - sought };
     io::copy(&mut (&mut text).take(skipped), &mut io::sink())?;
     Ok((Box::new(text), is_sequential))
 }
 
-/// A file without its gzip compression, and in UTF-8 if it was in UTF-16.
-struct Decoded {
-    reader: Box<dyn Read>,
-    /// The first bytes after decompression.
-    start: Vec<u8>,
-    /// Whether the file needs decoding, so that `reader` begins at its start.
-    is_sequential: bool,
+/// Undoes a file's gzip compression, and converts it to UTF-8 if it has the byte order mark of UTF-16. Such a file is
+/// sequential, and is opened at its start instead of at `offset`.
+fn open_decoded(file: &SharedFile, offset: u64) -> io::Result<(Box<dyn Read>, bool)> {
+    let (start, whole) = peek(Box::new(file.at(0)), 3)?;
+    let mut decoder = DecodeReaderBytesBuilder::new();
+    decoder.utf8_passthru(true);
+    Ok(match Encoding::for_bom(&start) {
+        _ if start.starts_with(&GZIP_MAGIC) => (Box::new(decoder.build(MultiGzDecoder::new(whole))), true),
+        Some((encoding, _)) if encoding != UTF_8 => (Box::new(decoder.build(whole)), true),
+        _ => (Box::new(file.at(offset)), false),
+    })
 }
 
-impl Decoded {
-    /// Begins at `offset` unless the file is sequential.
-    fn open(file: &SharedFile, offset: u64) -> io::Result<Self> {
-        let read_start = |reader: &mut dyn Read| {
-            let mut start = Vec::new();
-            reader.take(ENCODING_BYTES as u64).read_to_end(&mut start).map(|_| start)
-        };
-        let mut start = read_start(&mut file.at(0))?;
-        let is_gzip = start.starts_with(&GZIP_MAGIC);
-        let is_sequential = is_gzip || detect_utf_16(&start).is_some();
-        let mut reader: Box<dyn Read> = Box::new(file.at(if is_sequential { 0 } else { offset }));
-        if is_gzip {
-            let mut decoder = MultiGzDecoder::new(reader);
-            start = read_start(&mut decoder)?;
-            reader = Box::new(Cursor::new(start.clone()).chain(decoder));
-        }
-        if let Some(encoding) = detect_utf_16(&start) {
-            reader = Box::new(DecodeReaderBytesBuilder::new().encoding(Some(encoding)).build(reader));
-        }
-        Ok(Self { reader, start, is_sequential })
-    }
+/// Returns the first bytes, and a reader that still has them.
+fn peek(mut reader: Box<dyn Read>, bytes: u64) -> io::Result<(Vec<u8>, Box<dyn Read>)> {
+    let mut start = Vec::new();
+    (&mut reader).take(bytes).read_to_end(&mut start)?;
+    Ok((start.clone(), Box::new(Cursor::new(start).chain(reader))))
 }
 
 pub(super) fn read_error(file: &Path, source: io::Error) -> DataError {
     DataError::Read { file: file.to_owned(), source }
-}
-
-/// Detects UTF-16 and its byte order.
-///
-/// Some programs omit the byte order mark. UTF-16 is then recognized by its zero bytes: half the bytes of
-/// digits and commas are zero, unlike in the other encodings.
-fn detect_utf_16(start: &[u8]) -> Option<&'static Encoding> {
-    if let Some((encoding, _)) = Encoding::for_bom(start) {
-        return Some(encoding).filter(|&encoding| encoding == UTF_16LE || encoding == UTF_16BE);
-    }
-    let (pairs, _) = start[..start.len().min(ENCODING_BYTES)].as_chunks::<2>();
-    let zeros = |index: usize| pairs.iter().filter(|pair| pair[index] == 0).count();
-    match (zeros(0), zeros(1)) {
-        (0, zeros) if zeros > pairs.len() / 2 => Some(UTF_16LE),
-        (zeros, 0) if zeros > pairs.len() / 2 => Some(UTF_16BE),
-        _ => None,
-    }
 }
 
 /// Decodes a cell and trims the surrounding whitespace. Invalid UTF-8 is decoded as Windows-1252, which maps
@@ -229,18 +197,6 @@ mod tests {
             found.extend(one);
         }
         assert_eq!(found, b"a\n\nb\n");
-    }
-
-    #[test]
-    fn utf_16_is_read_with_and_without_bom() {
-        let text = "a,label\n1,é\n";
-        let bytes = |order: fn(u16) -> [u8; 2], text: &str| -> Vec<u8> {
-            text.encode_utf16().flat_map(order).collect()
-        };
-        for order in [u16::to_le_bytes, u16::to_be_bytes] {
-            assert_eq!(read(&bytes(order, text)), text);
-            assert_eq!(read(&bytes(order, &format!("\u{feff}{text}"))), text);
-        }
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use windlass_checkpoint::tables_path;
 use windlass_runs::evaluation::dataset::test_path;
 use windlass_runs::run_dir::{MODEL_FILE, PLAN_FILE, read_plan};
-use windlass_worker::data::TextFiles;
+use windlass_worker::data::{ReadRules, TextFiles};
 
 /// The paths that exist on this machine. Any other input may exist on the hosts. `values` has those of each flag.
 pub(super) fn find(values: impl Fn(&str) -> Vec<String>) -> Vec<PathBuf> {
@@ -27,7 +27,12 @@ pub(super) fn find(values: impl Fn(&str) -> Vec<String>) -> Vec<PathBuf> {
         inputs.extend([tables_path(&model), model, path]);
     }
     inputs.extend(data.iter().flat_map(|path| data_files(path, test.first().map(PathBuf::as_path))));
-    inputs.extend(test.iter().flat_map(|path| TextFiles::of_test(path)).flatten());
+    inputs.extend(
+        test.iter()
+            .flat_map(|path| TextFiles::of_test(path, ReadRules::default()))
+            .flatten()
+            .map(|file| file.to_path_buf()),
+    );
     inputs.extend(data.into_iter().chain(test));
     inputs.retain(|path| path.exists());
     inputs
@@ -35,8 +40,8 @@ pub(super) fn find(values: impl Fn(&str) -> Vec<String>) -> Vec<PathBuf> {
 
 /// The files of a dataset that the readers open.
 fn data_files(path: &Path, test: Option<&Path>) -> Vec<PathBuf> {
-    if let Ok(Some(files)) = TextFiles::find(path, test) {
-        return [files.train, files.test].concat();
+    if let Ok(Some(files)) = TextFiles::find(path, test, ReadRules::default()) {
+        return files.train.iter().chain(&files.test).map(|file| file.to_path_buf()).collect();
     }
     let is_idx = |name: &str| name.contains("idx") || name.contains("ubyte");
     let entries = fs::read_dir(path).into_iter().flatten().flatten();

@@ -72,7 +72,7 @@ fn load(plan: &Plan, path: Option<&Path>) -> Outcome<Data> {
 
 /// The path of the run's `--test-data`.
 pub fn test_path(plan: &Plan) -> Option<&Path> {
-    plan.ratings().map_or(&plan.data.schema.test_path, |ratings| &ratings.test_path).as_deref().map(Path::new)
+    plan.test_path().map(Path::new)
 }
 
 /// As [`test_path`], to change it.

@@ -112,7 +112,7 @@ impl HashedScorer {
         TrainingFiles::new(plan, path).verify().or_exit(Exit::Input)?;
         let mut scorer = Self::new(plan, path)?;
         let planned = plan.hashed().map_or(0, |hashed| hashed.files.len());
-        if let Ok(Some(files)) = TextFiles::find(path, plan.data.schema.test_path.as_deref().map(Path::new))
+        if let Ok(Some(files)) = TextFiles::of_plan(path, plan)
             && files.train.len() > planned
         {
             scorer.notes.push(format!(

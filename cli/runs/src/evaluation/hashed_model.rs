@@ -8,8 +8,8 @@ use windlass_common::exit::Exit;
 use windlass_common::optimizer::Optimizer;
 use windlass_common::plan::Plan;
 use windlass_process::{Failure, OrExit, Outcome};
-use windlass_worker::data::TextFiles;
 use windlass_worker::data::hashed::{ExampleSource, Split, indexed_copy};
+use windlass_worker::data::{ReadRules, TextFiles};
 use windlass_worker::hashed::Totals;
 use windlass_worker::models::{BatchParameters, HashedModel, SparseBatch};
 
@@ -95,7 +95,9 @@ impl SavedModel for TrainedHashed {
     fn evaluate(&self, plan: &Plan, rows: Rows<'_>, remark: Remark) -> Outcome<TestResults> {
         let source = match rows {
             Rows::TestSetOf(path) => test_source(plan, path)?,
-            Rows::All(path) => ExampleSource::Labeled(TextFiles::of_test(path).or_exit(Exit::Input)?),
+            Rows::All(path) => {
+                ExampleSource::Labeled(TextFiles::of_test(path, ReadRules::of(plan)).or_exit(Exit::Input)?)
+            }
         };
         let (totals, warnings) = self.totals(plan, &source)?;
         warnings.iter().chain(self.warnings()).for_each(|text| remark(text));
@@ -115,7 +117,7 @@ impl SavedModel for TrainedHashed {
             return Err(Failure::usage("`--id-column` cannot be used with a LIBSVM file")
                 .with_hint("remove the flag"));
         }
-        let files = TextFiles::of_test(path).or_exit(Exit::Input)?;
+        let files = TextFiles::of_test(path, ReadRules::of(plan)).or_exit(Exit::Input)?;
         let source = ExampleSource::Unlabeled(files, id_column.map(str::to_owned));
         source.read(plan, &mut |_, _| {}).or_exit(Exit::Input)?;
         let read = source.read(plan, &mut |batch, ids| {
@@ -146,5 +148,5 @@ pub(super) fn test_source(plan: &Plan, path: &Path) -> Outcome<ExampleSource> {
         return Ok(ExampleSource::HeldOut(path.to_owned(), Split::Test));
     }
     let test = plan.data.schema.test_path.as_ref().map_or(path.to_owned(), PathBuf::from);
-    TextFiles::of_test(&test).map(ExampleSource::Labeled).or_exit(Exit::Input)
+    TextFiles::of_test(&test, ReadRules::of(plan)).map(ExampleSource::Labeled).or_exit(Exit::Input)
 }

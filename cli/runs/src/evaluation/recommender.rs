@@ -1,6 +1,6 @@
 //! Predicts ratings with a trained matrix factorization.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use windlass_checkpoint::{TrainedRows, tables_path};
 use windlass_common::exit::Exit;
@@ -10,10 +10,10 @@ use windlass_common::plan::{Plan, RatingColumns, RatingScale};
 use windlass_common::records::Metrics;
 use windlass_process::{OrExit, Outcome};
 use windlass_report::format::with_commas;
-use windlass_worker::data::TextFiles;
 use windlass_worker::data::ratings::{
     RatingData, RatingReader, Ratings, adapt_columns, for_each_part, key_of,
 };
+use windlass_worker::data::{ReadRules, TableFile, TextFiles};
 use windlass_worker::models::MatrixFactorization as Mf;
 
 use super::family::{Emit, Prediction, Remark, Rows, SavedModel, TestResults, Unlabeled, as_warnings};
@@ -114,8 +114,9 @@ impl SavedModel for Recommender {
                 while let Some(row) = reader.next_row()? {
                     if is_valid {
                         let (user, item) = (&row.user.into_owned(), &row.item.into_owned());
-                        unknown += u64::from(!self.knows(key_of(user), key_of(item)));
-                        let rating = self.rating(key_of(user), key_of(item));
+                        let [user_key, item_key] = [user, item].map(|id| key_of(id, ReadRules::of(plan)));
+                        unknown += u64::from(!self.knows(user_key, item_key));
+                        let rating = self.rating(user_key, item_key);
                         emit(reader.carried_cell().as_ref(), Prediction::Rating { user, item, rating });
                     }
                 }
@@ -134,14 +135,14 @@ impl SavedModel for Recommender {
 }
 
 /// The files to apply a model to, and the columns of the first.
-fn files_at(path: &Path, plan: &Plan, remark: Remark) -> Outcome<(Vec<PathBuf>, RatingColumns)> {
-    let files = TextFiles::of_test(path).or_exit(Exit::Input)?;
+fn files_at(path: &Path, plan: &Plan, remark: Remark) -> Outcome<(Vec<TableFile>, RatingColumns)> {
+    let files = TextFiles::of_test(path, ReadRules::of(plan)).or_exit(Exit::Input)?;
     let columns = columns_in(&files[0], plan, remark);
     Ok((files, columns))
 }
 
 /// The columns with which to read a file that may have another layout than the plan's training file.
-pub fn columns_in(file: &Path, plan: &Plan, remark: Remark) -> RatingColumns {
+pub fn columns_in(file: &TableFile, plan: &Plan, remark: Remark) -> RatingColumns {
     let Some(schema) = plan.ratings() else { return RatingColumns::default() };
     let columns = adapt_columns(schema, file);
     let RatingColumns { user, item, rating } = &schema.columns;

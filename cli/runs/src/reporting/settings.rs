@@ -393,6 +393,8 @@ impl List {
             target: _,
             intercepts: _,
             test_rows: _,
+            test_set: _,
+            validation_set: _,
             factors: _,
             digest: _,
             files: _,

@@ -1,7 +1,7 @@
 //! Turns the flags of `windlass compare` into experiments.
 
 use std::fs::{File, TryLockError};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use windlass_common::exit::Exit;
@@ -14,7 +14,7 @@ use windlass_report::Sweep;
 use windlass_runs::record::MetricChoice;
 use windlass_runs::reporting::SINGLE_WORKER;
 use windlass_runs::run_dir::script_files::Collection;
-use windlass_runs::run_dir::{self, RUNS, script_name};
+use windlass_runs::run_dir::{self, PLAN_FILE, RUNS, TRIALS, script_name};
 
 use super::conditions::Conditions;
 use super::experiment::Experiment;
@@ -23,6 +23,7 @@ use crate::commands::step_time::Measurement;
 use crate::config::built_in_name;
 use crate::launcher::check_target_range;
 use crate::launcher::signals::Interrupts;
+use crate::ui::report::REPORT_FILE;
 
 /// The value of the single worker in a sweep over workers.
 const ONE: &str = "1";
@@ -129,8 +130,17 @@ impl Setup {
         }
         check_tuning(&flags, given, &groups)?;
         check_script_flags(&flags, given)?;
+        let training = &flags.training;
+        let mut name = match groups[0].conditions.workload.script() {
+            Some(command) => format!("compare-{}", script_name(command)),
+            None => format!("compare-{}-{}", built_in_name(training), training.federated.partition),
+        };
+        name.extend(flags.vary.iter().map(|vary| format!("-by-{}", vary.flag)));
+        let out = flags.out.clone().unwrap_or_else(|| PathBuf::from(RUNS).join(file_name(&name)));
+        let legacy_tables = is_unfinished_with_legacy_tables(&out, training.data.path.as_deref());
         let mut metric = flags.training.optimization.metric.clone();
         for group in groups.iter_mut().filter(|group| group.conditions.workload.script().is_none()) {
+            group.conditions.legacy_tables = legacy_tables;
             let planned = group.conditions.resolve_budget()?;
             let scorer = planned.data.as_ref().and_then(|data| data.in_memory());
             group.examples =
@@ -144,13 +154,6 @@ impl Setup {
         }
         let metric = metric.unwrap_or_default();
         check_target_range(flags.target, &metric)?;
-        let training = &flags.training;
-        let mut name = match groups[0].conditions.workload.script() {
-            Some(command) => format!("compare-{}", script_name(command)),
-            None => format!("compare-{}-{}", built_in_name(training), training.federated.partition),
-        };
-        name.extend(flags.vary.iter().map(|vary| format!("-by-{}", vary.flag)));
-        let out = flags.out.clone().unwrap_or_else(|| PathBuf::from(RUNS).join(file_name(&name)));
         let candidates = candidates(&flags, &groups);
         Ok(Self { flags, out, candidates, metric, groups, cluster: None })
     }
@@ -282,6 +285,17 @@ impl Setup {
             cluster: self.cluster.clone(),
         })
     }
+}
+
+/// Whether an earlier version has begun a comparison on this table. The remaining runs need the same test rows.
+fn is_unfinished_with_legacy_tables(out: &Path, data: Option<&Path>) -> bool {
+    let runs =
+        [RUNS, TRIALS].into_iter().flat_map(|part| std::fs::read_dir(out.join(part))).flatten().flatten();
+    let mut plans = runs.flat_map(|run| run_dir::read_plan(&run.path().join(PLAN_FILE)));
+    !out.join(REPORT_FILE).exists()
+        && plans.any(|plan| {
+            plan.has_legacy_tables() && plan.trains_on_rows() && data == Some(plan.data.path.as_ref())
+        })
 }
 
 /// Whether this sweeps the workers, and a single worker can train on all the data. A script in federated modes may have

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::LazyLock;
 
 use windlass_common::plan::{FORMAT, Plan, Schema};
-use windlass_data::{DataError, FileKind, Overview};
+use windlass_data::{DataError, FileKind, Overview, TableFile};
 
 /// A difference from the mean that overflows an f32, and a standard deviation whose reciprocal does.
 #[cfg(test)]
@@ -23,7 +23,7 @@ pub(crate) fn tables() -> Vec<Vec<u8>> {
         "a,b,label\n3e37,1e-37,1e30\n-3e37,0,-1e30\n3e37,0,1e-30\n3e37,1e-37,0.5\n3e37,0,1.5\n3e37,0,2.5\n",
         "1\t2\t0.5\n3\t4\t1.5\n5\t6\t2.25\n7\t8\t3.5\n9\t1\t4.75\n2\t3\t5.5\n",
     ];
-    let utf_16 = texts[0].encode_utf16().flat_map(u16::to_le_bytes).collect();
+    let utf_16 = format!("\u{feff}{}", texts[0]).encode_utf16().flat_map(u16::to_le_bytes).collect();
     texts.into_iter().map(Vec::from).chain([utf_16]).collect()
 }
 
@@ -55,7 +55,7 @@ pub(crate) fn check<T: Debug + PartialEq>(input: &[u8], read: fn(&Path) -> Resul
 pub(crate) fn plan_for(file: &Path) -> Result<(Plan, FileKind), DataError> {
     static PLAN: LazyLock<Plan> =
         LazyLock::new(|| Plan::parse(include_str!("../../../released/efa2f69/runs/sync/plan.toml")).unwrap());
-    let Overview { kind, columns, label } = Overview::read(file, "label")?;
+    let Overview { kind, columns, label } = Overview::read(&TableFile::new(file), "label")?;
     let (Ok(label) | Err(label)) = label;
     let mut plan = Plan { format: FORMAT, ..PLAN.clone() };
     plan.data.label_column = columns.get(label).cloned().unwrap_or_default();

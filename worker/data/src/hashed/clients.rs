@@ -6,10 +6,9 @@ use windlass_common::plan::Plan;
 use windlass_models::SparseBatch;
 
 use super::TrainingFiles;
-use super::holdout::Splits;
 use crate::dictionary::DictionaryColumn;
 use crate::partition::{ClassTable, ClientPartitions, DataPartitionError, partition_labels};
-use crate::{DataError, Groups};
+use crate::{DataError, Groups, ReadRules};
 
 /// A continuous label is cut into this many ranges with equally many examples, which stand in for its classes.
 const LABEL_RANGES: usize = 10;
@@ -29,12 +28,10 @@ impl ClientRows {
     /// # Errors
     /// If the files are not those of the plan, or a row names no client.
     pub fn read(plan: &Plan, path: &Path, mut examples: Option<&mut SparseBatch>) -> Result<Self, DataError> {
-        let (mut cursor, splits) = (TrainingFiles::new(plan, path).cursor(), Splits::of_plan(plan));
         let (column, mut labels, mut owners) =
             (plan.clients.partition.group_column(), Vec::new(), DictionaryColumn::default());
         let mut decimal = None;
-        for example in 0..plan.data.train_examples {
-            let reader = cursor.read(splits.training_row(example))?;
+        TrainingFiles::new(plan, path).for_each_example(|reader| {
             labels.push(reader.label()?);
             if let Some(name) = column {
                 let position =
@@ -42,10 +39,9 @@ impl ClientRows {
                 owners.add_client(&reader.rows, position)?;
                 decimal = Some(reader.format.decimal);
             }
-            examples.iter_mut().try_for_each(|examples| reader.encode(examples))?;
-        }
-        cursor.close()?;
-        owners.merge_equivalent(decimal);
+            examples.iter_mut().try_for_each(|examples| reader.encode(examples))
+        })?;
+        owners.merge_equivalent(decimal, ReadRules::of(plan));
         let (labels, classes) = match plan.is_regression() {
             true => ranges_of(&labels),
             false => (labels.into_iter().map(|class| class as u32).collect(), plan.data.schema.classes.len()),

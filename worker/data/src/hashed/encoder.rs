@@ -1,96 +1,139 @@
 //! Turns the cells of a row into feature ids and values. Saved models depend on these exact functions.
 
-use windlass_common::plan::{FeatureScale, Schema};
-use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+use std::rc::Rc;
 
+use windlass_common::plan::{FeatureScale, Plan, Schema};
+use windlass_models::SparseBatch;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::labels::LabelEncoder;
+use super::libsvm::PairEncoder;
+use crate::ReadRules;
+use crate::holdout::category_id;
 use crate::numbers::{CellError, NumberParser};
 use crate::record::Record;
 use crate::text::decode;
-use windlass_models::SparseBatch;
+use crate::values::canonical;
 
 /// A factorization machine multiplies its features, so that a single outlier could ruin it. Its standardized numbers are
 /// therefore clipped to this magnitude.
 const FM_LIMIT: f32 = 3.0;
 
+/// The encoders that all files of a run share.
+#[derive(Debug)]
+pub(super) struct Encoders {
+    /// One for each of the schema's features.
+    pub(super) features: Vec<FeatureEncoder>,
+    pub(super) pairs: PairEncoder,
+    pub(super) labels: LabelEncoder,
+}
+
+impl Encoders {
+    pub(super) fn new(plan: &Plan) -> Rc<Self> {
+        let (schema, rules) = (&plan.data.schema, ReadRules::of(plan));
+        let encoder = |column: &String| {
+            let seed = xxh3_64(column.as_bytes());
+            let missing =
+                if schema.missing.is_none() { (category_id(seed, b""), 1.0) } else { (seed >> 1, 0.0) };
+            FeatureEncoder { seed, scale: Standardizer::of(column, schema), missing, rules }
+        };
+        let features = schema.features.iter().map(encoder).collect();
+        Rc::new(Self { features, pairs: PairEncoder::new(schema), labels: LabelEncoder::new(schema, rules) })
+    }
+}
+
+/// Standardizes the numbers of one feature.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Standardizer {
+    pub(super) mean: f32,
+    factor: f32,
+    limit: f32,
+}
+
+impl Standardizer {
+    /// Returns `None` unless the feature is numeric.
+    pub(super) fn of(feature: &str, schema: &Schema) -> Option<Self> {
+        let hashed = schema.hashed.as_ref()?;
+        let &[mean, deviation] = hashed.numeric.get(feature)?;
+        let limit = if hashed.factors.is_some() && [mean, deviation] != [0.0, 1.0] {
+            FM_LIMIT
+        } else {
+            f32::INFINITY
+        };
+        Some(Self { mean, factor: FeatureScale::factor(deviation), limit })
+    }
+
+    #[inline]
+    pub(super) fn apply(self, number: f32) -> f32 {
+        FeatureScale::standardize(number, self.mean, self.factor).clamp(-self.limit, self.limit)
+    }
+}
+
 /// The encoder of one feature column.
 #[derive(Debug)]
 pub(super) struct FeatureEncoder {
     /// The hash of the column's name.
-    seed: u64,
-    /// The mean and the reciprocal of the standard deviation, if the column is numeric.
-    scale: Option<[f32; 2]>,
-    /// The largest magnitude of a standardized number.
-    limit: f32,
-    /// Whether a missing number is a feature of its own, instead of the mean.
-    marks_missing: bool,
+    pub(super) seed: u64,
+    scale: Option<Standardizer>,
+    /// The feature for a missing number, which is either an id of its own or the mean.
+    missing: (u64, f32),
+    rules: ReadRules,
 }
 
 impl FeatureEncoder {
-    pub(super) fn new(column: &str, schema: &Schema) -> Self {
-        let moments = schema.hashed.as_ref().and_then(|hashed| hashed.numeric.get(column));
-        let has_factors = schema.hashed.as_ref().is_some_and(|hashed| hashed.factors.is_some());
-        Self {
-            limit: if has_factors && moments != Some(&[0.0, 1.0]) { FM_LIMIT } else { f32::INFINITY },
-            seed: xxh3_64(column.as_bytes()),
-            scale: moments.map(|&[mean, deviation]| [mean, FeatureScale::factor(deviation)]),
-            marks_missing: schema.missing.is_none(),
-        }
-    }
-
     pub(super) fn is_numeric(&self) -> bool {
         self.scale.is_some()
     }
 
-    /// Adds a cell's feature to the unfinished row of a batch. `is_ascii` tells that it needs no decoding.
-    #[inline]
+    /// Returns a cell's *word*: the id of a category, or the bits of a number, which is NaN if it is missing.
+    #[inline(always)]
     pub(super) fn encode(
         &self,
-        cell: &[u8],
-        is_ascii: bool,
+        row: &Record,
+        column: usize,
         numbers: &mut NumberParser,
-        batch: &mut SparseBatch,
-    ) -> Result<(), CellError> {
-        let Some([mean, factor]) = self.scale else {
-            let id =
-                if is_ascii { self.id_of(cell.trim_ascii()) } else { self.id_of(decode(cell).as_bytes()) };
-            batch.push_feature(id, 1.0);
-            return Ok(());
+    ) -> Result<u64, CellError> {
+        if !self.is_numeric() {
+            let Some(id) = row.stored_id(column, |cell| self.id_of(cell)) else {
+                return Ok(self.id_of(&row[column]));
+            };
+            return Ok(id);
+        }
+        match numbers.read(row, column, 0) {
+            Ok(number) => Ok(number.to_bits().into()),
+            Err(CellError::Missing) => Ok(f32::NAN.to_bits().into()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Adds the feature for a word to the unfinished row of a batch.
+    #[inline]
+    pub(super) fn push(&self, word: u64, batch: &mut SparseBatch) {
+        let (id, value) = match (self.scale, f32::from_bits(word as u32)) {
+            (None, _) => (word, 1.0),
+            (Some(scale), number) if !number.is_nan() => (self.seed >> 1, scale.apply(number)),
+            _ => self.missing,
         };
-        match numbers.parse(cell, 0) {
-            Ok(number) => {
-                let standardized = FeatureScale::standardize(number, mean, factor);
-                batch.push_feature(self.seed >> 1, standardized.clamp(-self.limit, self.limit));
-            }
-            Err(CellError::Missing) if self.marks_missing => batch.push_feature(self.id_of(b""), 1.0),
-            Err(CellError::Missing) => batch.push_feature(self.seed >> 1, 0.0),
-            Err(error) => return Err(error),
-        }
-        Ok(())
+        batch.push_feature(id, value);
     }
 
-    /// Ids have 63 bits, so that they are positive in a saved table.
     #[inline(always)]
-    fn id_of(&self, value: &[u8]) -> u64 {
-        // Pandas writes the integers of a column with missing values as `7.0` or `7,0`.
-        let integer = value
-            .strip_suffix(b"0")
-            .and_then(|rest| rest.strip_suffix(b".").or(rest.strip_suffix(b",")))
-            .filter(|rest| rest.iter().all(|&c| c.is_ascii_digit() || c == b'-'));
-        xxh3_64_with_seed(integer.unwrap_or(value), self.seed) >> 1
-    }
-}
-
-/// Calls `add` with each feature of a LIBSVM line, whose index is its id. The error is a malformed word.
-pub(super) fn read_pairs(line: &Record, mut add: impl FnMut(u64, f32)) -> Result<(), &[u8]> {
-    // A line that is only used for a prediction may lack the label.
-    let words = line.iter().skip(usize::from(!line[0].contains(&b':')));
-    for word in words.take_while(|word| !word.starts_with(b"#")).filter(|word| !word.starts_with(b"qid:")) {
-        let (index, value) =
-            std::str::from_utf8(word).ok().and_then(|word| word.split_once(':')).ok_or(word)?;
-        match (index.parse(), value.parse::<f32>()) {
-            (Ok(index), Ok(value)) if value.is_finite() => add(index, value),
-            _ => return Err(word),
+    fn id_of(&self, cell: &[u8]) -> u64 {
+        let decoded;
+        let value = match cell.is_ascii() {
+            true => cell.trim_ascii(),
+            false => {
+                decoded = decode(cell);
+                decoded.as_bytes()
+            }
+        };
+        if !self.rules.is_legacy {
+            return category_id(self.seed, canonical(value).as_deref().unwrap_or(value));
         }
+        let integer = value.strip_suffix(b".0").or(value.strip_suffix(b",0"));
+        category_id(
+            self.seed,
+            integer.filter(|rest| rest.iter().all(|&c| c.is_ascii_digit() || c == b'-')).unwrap_or(value),
+        )
     }
-    Ok(())
 }

@@ -2,7 +2,6 @@
 
 use std::ops::Range;
 use std::path::Path;
-use std::rc::Rc;
 
 use windlass_common::ids::WorkerId;
 use windlass_common::plan::{Partition, Plan};
@@ -15,7 +14,7 @@ use crate::{DataError, ExampleStream};
 /// The training examples of a run.
 #[derive(Debug)]
 pub struct TrainingExamples<'a> {
-    files: Rc<TrainingFiles<'a>>,
+    files: TrainingFiles<'a>,
     /// All examples, and those of each client. Unless the partition is iid, a client's rows can be anywhere in the files.
     loaded: Option<(SparseBatch, Vec<Vec<u32>>)>,
 }

@@ -3,14 +3,15 @@
 use std::collections::BTreeMap;
 
 use windlass_common::plan::{DecimalSeparator, Schema};
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::reader::ExampleReader;
-use crate::DataError;
 use crate::columns::preview_names;
 use crate::numbers::{canonical_number, parse_small_integer};
 use crate::scaling::RunningMoments;
 use crate::table::quote;
 use crate::text::decode;
+use crate::{DataError, ReadRules};
 
 /// The maximum number of classes. Every feature has a weight for each.
 const CLASSES_MAX: usize = 1000;
@@ -45,17 +46,24 @@ pub enum LabelKind {
     Continuous([f64; 2]),
 }
 
+/// A label before the classes are known: the bits of its number or of NaN, and the hash of its class.
+pub(super) type LabelWords = [u64; 2];
+
 /// Converts a label to the index of its class, or standardizes it.
 #[derive(Debug)]
 pub(super) struct LabelEncoder {
     classes: Vec<String>,
+    class_hashes: Vec<u64>,
     target: Option<[f64; 2]>,
+    rules: ReadRules,
 }
 
 impl LabelEncoder {
-    pub(super) fn new(schema: &Schema) -> Self {
+    pub(super) fn new(schema: &Schema, rules: ReadRules) -> Self {
         Self {
             classes: schema.classes.clone(),
+            class_hashes: schema.classes.iter().map(|class| xxh3_64(rules.spell(class).as_bytes())).collect(),
+            rules,
             target: schema.hashed.as_ref().and_then(|hashed| hashed.target),
         }
     }
@@ -65,18 +73,40 @@ impl LabelEncoder {
             return Ok(((number(cell, decimal).ok_or_else(|| not_a_number(cell))? - mean) / deviation) as f32);
         }
         let find = |name: &[u8]| self.classes.iter().position(|class| class.as_bytes() == name);
-        let class = find(cell).or_else(|| find(class_name(cell, decimal).as_bytes())).ok_or_else(|| {
-            format!("the label {:?} is not one of {}", quote(&decode(cell)), preview_names(&self.classes))
-        })?;
+        let class =
+            find(cell).or_else(|| find(self.class_name(cell, decimal).as_bytes())).ok_or_else(|| {
+                format!("the label {:?} is not one of {}", quote(&decode(cell)), preview_names(&self.classes))
+            })?;
         Ok(class as f32)
+    }
+
+    /// The same for a label's words. Returns `None` if the plan does not fit them.
+    pub(super) fn decode(&self, [number, class]: LabelWords) -> Option<f32> {
+        match self.target {
+            Some([mean, deviation]) => {
+                Some(((f64::from_bits(number) - mean) / deviation) as f32).filter(|x| !x.is_nan())
+            }
+            None => self.class_hashes.iter().position(|&hash| hash == class).map(|class| class as f32),
+        }
+    }
+
+    /// The same name for `1`, `+1` and `1.0`, or for `true` and `True`. The plan's spelling of it takes precedence.
+    fn class_name(&self, cell: &[u8], decimal: DecimalSeparator) -> String {
+        let name = canonical_number(&decode(cell), decimal)
+            .unwrap_or_else(|| self.rules.spell_cell(cell).into_owned());
+        let known = self.classes.iter().find(|class| **class == name);
+        known
+            .or_else(|| self.classes.iter().find(|class| self.rules.spell(class) == name))
+            .cloned()
+            .unwrap_or(name)
     }
 }
 
 /// A summary of the labels so far, whose size does not grow with the files.
 #[derive(Debug, Default)]
 pub(super) struct LabelStatistics {
-    /// The class and the number of rows of each spelling, for up to [`CLASSES_MAX`] of them.
-    counts: BTreeMap<Vec<u8>, (String, u64)>,
+    /// The class, its hash and the number of rows of each spelling, for up to [`CLASSES_MAX`] of them.
+    counts: BTreeMap<Vec<u8>, (String, u64, u64)>,
     numbers: RunningMoments,
     /// The number of labels that are not numbers, and the error for the first.
     texts: u64,
@@ -90,16 +120,20 @@ pub(super) struct LabelStatistics {
 }
 
 impl LabelStatistics {
-    pub(super) fn add(&mut self, reader: &ExampleReader) -> Result<(), DataError> {
-        let (decimal, reader) = (reader.format.decimal, &reader.rows);
+    pub(super) fn add(&mut self, reader: &ExampleReader) -> Result<LabelWords, DataError> {
+        let (decimal, encoder, reader) =
+            (reader.format.decimal, &reader.format.encoders.labels, &reader.rows);
         let cell = reader.label().unwrap_or_default();
         let value = number(cell, decimal);
-        if let Some((_, count)) = self.counts.get_mut(cell) {
-            *count += 1;
+        let mut class = 0;
+        if let Some((_, hash, count)) = self.counts.get_mut(cell) {
+            (class, *count) = (*hash, *count + 1);
         } else if value.is_none() && reader.is_header() {
             return Err(reader.repeated_header());
         } else if self.counts.len() < CLASSES_MAX {
-            self.counts.insert(cell.to_owned(), (class_name(cell, decimal), 1));
+            let name = encoder.class_name(cell, decimal);
+            class = xxh3_64(encoder.rules.spell(&name).as_bytes());
+            self.counts.insert(cell.to_owned(), (name, class, 1));
         } else {
             let problem = || format!("there are more than {CLASSES_MAX} classes");
             self.overflow.get_or_insert_with(|| reader.error(problem(), "choose another `--label-column`"));
@@ -115,19 +149,19 @@ impl LabelStatistics {
         self.falls += u64::from((value, cell) < (self.previous.0, &self.previous.1));
         self.previous.0 = value;
         cell.clone_into(&mut self.previous.1);
-        Ok(())
+        Ok([value.unwrap_or(f64::NAN).to_bits(), class])
     }
 
     /// Whether the labels change direction far less often than they would in a random order.
     pub(super) fn are_sorted(&self) -> bool {
-        let most_common = self.counts.values().map(|(_, count)| *count).max().unwrap_or(0);
+        let most_common = self.counts.values().map(|(.., count)| *count).max().unwrap_or(0);
         20 * self.rises.min(self.falls) < self.numbers.count + self.texts - most_common
     }
 
     /// `is_regression` overrides what the labels look like.
     pub(super) fn finish(self, is_regression: Option<bool>) -> Result<LabelKind, DataError> {
         let mut counts = BTreeMap::<String, u64>::new();
-        self.counts.into_values().for_each(|(name, count)| *counts.entry(name).or_default() += count);
+        self.counts.into_values().for_each(|(name, _, count)| *counts.entry(name).or_default() += count);
         let (names, numbers) = (Vec::from_iter(counts.keys().cloned()), self.numbers.count);
         // Among numbers, a rare word is a mistake and not one more class.
         let expects_numbers =
@@ -144,12 +178,6 @@ impl LabelStatistics {
         classes.sort_by_key(|(name, _)| name.parse::<i64>().ok());
         self.overflow.map_or(Ok(LabelKind::Classes(classes)), Err)
     }
-}
-
-/// The same name for `1`, `+1` and `1.0`.
-fn class_name(cell: &[u8], decimal: DecimalSeparator) -> String {
-    let text = decode(cell);
-    canonical_number(&text, decimal).unwrap_or_else(|| text.into_owned())
 }
 
 fn number(cell: &[u8], decimal: DecimalSeparator) -> Option<f64> {

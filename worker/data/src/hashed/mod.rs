@@ -1,7 +1,7 @@
 //! Streams examples with hashed features from text files, in bounded memory.
 //!
-//! The launcher [`scan`]s the training files once, and puts their index in the plan. A row's number then decides
-//! whether it is held out and which worker reads it, and a `ShuffledStream` can begin at any position. Only a
+//! The launcher [`scan`]s the training files once, and puts their index and the held-out rows in the plan. A row's number
+//! then decides which worker reads it, and a `ShuffledStream` can begin at any position. Only a
 //! partition other than iid needs the examples in memory.
 
 mod clients;
@@ -10,24 +10,27 @@ mod examples;
 mod holdout;
 mod identity;
 mod labels;
+mod libsvm;
 mod norms;
 mod reader;
 mod scan;
 mod shuffle;
+mod spool;
 #[cfg(test)]
 mod tests;
 mod training_files;
 
+use std::cell::RefCell;
 use std::path::PathBuf;
 
 use windlass_common::plan::Plan;
 
-use super::DataError;
+use super::{DataError, TableFile};
 use crate::rows::Unlabeled;
 pub use clients::ClientRows;
+use encoder::Encoders;
 pub use examples::{ExampleSequence, TrainingExamples};
 pub use holdout::Split;
-use holdout::Splits;
 pub use identity::{digest, indexed_copy};
 pub use labels::{LabelKind, is_continuous};
 pub use norms::SquaredNorms;
@@ -36,6 +39,7 @@ pub use scan::{Scan, scan};
 use windlass_models::SparseBatch;
 
 pub use shuffle::{decompression_factor, part_size};
+pub use spool::shared_rows_variable;
 pub use training_files::TrainingFiles;
 
 /// Examples are passed on once they have this many features, counting the label as one.
@@ -47,9 +51,9 @@ pub enum ExampleSource {
     /// Rows that are held out of the training data at this path.
     HeldOut(PathBuf, Split),
     /// All rows of these files.
-    Labeled(Vec<PathBuf>),
+    Labeled(Vec<TableFile>),
     /// All rows of these files, which need no labels, with the name or position of a column to carry along.
-    Unlabeled(Vec<PathBuf>, Option<String>),
+    Unlabeled(Vec<TableFile>, Option<String>),
 }
 
 impl ExampleSource {
@@ -65,34 +69,43 @@ impl ExampleSource {
     ) -> Result<Vec<String>, DataError> {
         let mut unlabeled = Unlabeled::default();
         let (mut batch, mut cells, mut count) = (SparseBatch::default(), Vec::new(), 0);
-        let mut add = |reader: &mut ExampleReader, carried: Option<usize>| {
+        let mut make_room = |batch: &mut SparseBatch, cells: &mut Vec<String>| {
             if batch.feature_count() + batch.len() >= BATCH_FEATURES {
-                visit(&mut batch, &cells);
+                visit(batch, cells);
                 batch.clear();
                 cells.clear();
             }
             count += 1;
-            cells.extend(carried.map(|column| reader.rows.cell(column)));
-            reader.encode(&mut batch)
         };
         let (files, carried) = match self {
             Self::Labeled(files) => (&files[..], None),
-            Self::Unlabeled(files, carried) => (&files[..], carried.as_deref()),
+            Self::Unlabeled(files, carried) => (&files[..], Some(carried.as_deref())),
             Self::HeldOut(path, split) => {
-                let mut cursor = TrainingFiles::new(plan, path).cursor();
-                for row in Splits::of_plan(plan).held_out_rows(*split) {
-                    add(cursor.read(row)?, None)?;
+                let files = TrainingFiles::new(plan, path);
+                let mut cursor = files.cursor(Vec::new());
+                for row in split.rows(plan) {
+                    make_room(&mut batch, &mut cells);
+                    match files
+                        .spool
+                        .as_ref()
+                        .map(RefCell::borrow_mut)
+                        .filter(|spool| spool.offset_of(&(row..row + 1)).is_some())
+                    {
+                        Some(mut spool) => spool.read(&files, row..row + 1, row..row + 1, &mut batch)?,
+                        None => cursor.read(row)?.encode(&mut batch)?,
+                    }
                 }
                 cursor.close()?;
                 (&[][..], None)
             }
         };
+        let encoders = Encoders::new(plan);
         for file in files {
-            let format = FileFormat::detect(file, plan, matches!(self, Self::Labeled(_)))?;
-            let carried = carried.map(|column| format.find_column(column)).transpose()?;
-            let mut reader = ExampleReader::at_start(format)?;
+            let mut reader = ExampleReader::at_start(FileFormat::detect(file, plan, &encoders, carried)?)?;
             while reader.rows.advance()? {
-                add(&mut reader, carried)?;
+                make_room(&mut batch, &mut cells);
+                cells.extend(reader.format.carried.map(|column| reader.rows.cell(column)));
+                reader.encode(&mut batch)?;
             }
             unlabeled.add(&reader.rows.unlabeled);
         }

@@ -6,7 +6,6 @@ use windlass_common::plan::Plan;
 use windlass_models::SparseBatch;
 
 use super::TrainingFiles;
-use super::holdout::Splits;
 use crate::DataError;
 
 /// The squared norm of each training example's features.
@@ -19,14 +18,14 @@ impl SquaredNorms {
     /// # Errors
     /// If the files are not those of the plan.
     pub fn read(plan: &Plan, path: &Path) -> Result<Self, DataError> {
-        let (mut cursor, splits) = (TrainingFiles::new(plan, path).cursor(), Splits::of_plan(plan));
-        let mut example = SparseBatch::default();
-        let norm = |number| {
+        let (mut example, mut norms) = (SparseBatch::default(), Vec::new());
+        TrainingFiles::new(plan, path).for_each_example(|reader| {
             example.clear();
-            cursor.read(splits.training_row(number))?.encode(&mut example)?;
-            Ok(example.features(0).map(|(_, value)| value * value).sum::<f32>().min(f32::MAX))
-        };
-        (0..plan.data.train_examples).map(norm).collect::<Result<_, _>>().map(Self)
+            reader.encode(&mut example)?;
+            norms.push(example.features(0).map(|(_, value)| value * value).sum::<f32>().min(f32::MAX));
+            Ok(())
+        })?;
+        Ok(Self(norms))
     }
 
     /// The largest of all.

@@ -1,20 +1,19 @@
 //! Encodes the rows of one file as examples with hashed features.
 
-use std::path::Path;
 use std::rc::Rc;
 
 use windlass_common::plan::{DecimalSeparator, FilePosition, Plan};
 use windlass_models::SparseBatch;
 
-use super::encoder::{FeatureEncoder, read_pairs};
-use super::labels::LabelEncoder;
+use super::encoder::{Encoders, FeatureEncoder};
+use super::libsvm::read_pairs;
 use crate::columns::{ColumnRole, ExpectedSchema, FileRole, TableFormat, find_carried};
 use crate::layout::{FileKind, FileLayout};
 use crate::numbers::{CellError, NumberParser, is_missing};
 use crate::rows::{RowFormat, RowReader};
 use crate::table::quote;
 use crate::text::{LOOKAHEAD_BYTES, decode};
-use crate::{ColumnOptions, DataError};
+use crate::{ColumnOptions, DataError, TableFile};
 
 /// The least number of rows that may reveal the decimal separator.
 const DECIMAL_ROWS_MIN: usize = 50;
@@ -23,18 +22,26 @@ const DECIMAL_ROWS_MIN: usize = 50;
 #[derive(Debug)]
 pub(super) struct FileFormat {
     pub(super) rows: Rc<RowFormat>,
-    labels: LabelEncoder,
-    /// The position and the encoder of each of the schema's features.
-    pub(super) features: Vec<(usize, FeatureEncoder)>,
+    pub(super) encoders: Rc<Encoders>,
+    /// The position of each of the schema's features, and of the column that accompanies the predictions.
+    pub(super) positions: Vec<usize>,
+    pub(super) carried: Option<usize>,
     /// The position of the column that identifies each row's client.
     pub(super) client_column: Option<usize>,
     pub(super) decimal: DecimalSeparator,
 }
 
 impl FileFormat {
-    /// Recognizes a file, and matches its columns to those of the plan.
-    pub(super) fn detect(path: &Path, plan: &Plan, has_labels: bool) -> Result<Rc<Self>, DataError> {
-        let (schema, columns) = (&plan.data.schema, ColumnOptions::from_plan(plan));
+    /// Recognizes a file, and matches its columns to those of the plan. `unlabeled` is present if no labels are read,
+    /// with the name or position of any column to carry along.
+    pub(super) fn detect(
+        path: &TableFile,
+        plan: &Plan,
+        encoders: &Rc<Encoders>,
+        unlabeled: Option<Option<&str>>,
+    ) -> Result<Rc<Self>, DataError> {
+        let (schema, has_labels) = (&plan.data.schema, unlabeled.is_none());
+        let columns = ColumnOptions { carried: unlabeled.flatten(), ..ColumnOptions::from_plan(plan) };
         let expected = ExpectedSchema { origin: "the training data", ..ExpectedSchema::from_schema(schema) };
         let role = FileRole { has_owners: false, has_labels, expected: Some(expected) };
         let table = match plan.hashed().is_some_and(|hashed| hashed.libsvm) {
@@ -43,25 +50,28 @@ impl FileFormat {
             false => TableFormat::read(path, columns, role)?,
         };
         // An empty file is one without lines in the LIBSVM format too.
-        let TableFormat { rows, roles, features: names } = match table {
+        let TableFormat { rows, roles, features, carried } = match table {
             Some(table) => table,
             None => {
                 let roles = Vec::from_iter(has_labels.then_some(ColumnRole::Label));
                 let rows = RowFormat::new(path, FileLayout::libsvm(), &roles, Some(&schema.classes))?;
-                TableFormat { rows, roles, features: Vec::new() }
+                TableFormat { rows, roles, features: Vec::new(), carried: None }
             }
         };
-        let mut features = Vec::from_iter(names.iter().map(|name| (0, FeatureEncoder::new(name, schema))));
+        let mut positions = vec![0; features.len()];
         for (position, role) in roles.iter().enumerate() {
             if let ColumnRole::Feature(feature) = *role {
-                features[feature].0 = position;
+                positions[feature] = position;
             }
         }
+        let numeric = positions.iter().zip(&encoders.features).filter(|(_, encoder)| encoder.is_numeric());
+        let numeric = Vec::from_iter(numeric.map(|(&column, _)| column).chain(rows.label_column));
         Ok(Rc::new(Self {
-            labels: LabelEncoder::new(schema),
+            encoders: Rc::clone(encoders),
             client_column: roles.iter().position(|&role| role == ColumnRole::Group),
-            decimal: detect_decimal(&rows, &features, schema.decimal)?,
-            features,
+            decimal: detect_decimal(&rows, &numeric, schema.decimal)?,
+            positions,
+            carried,
             rows,
         }))
     }
@@ -75,14 +85,12 @@ impl FileFormat {
 /// Finds the decimal separator from a file's first numbers. `flag` decides if they fit either one.
 fn detect_decimal(
     rows: &RowFormat,
-    features: &[(usize, FeatureEncoder)],
+    columns: &[usize],
     flag: Option<DecimalSeparator>,
 ) -> Result<DecimalSeparator, DataError> {
     if rows.layout.is_parquet || rows.layout.kind == FileKind::Libsvm {
         return Ok(DecimalSeparator::Point);
     }
-    let numeric = features.iter().filter(|(_, encoder)| encoder.is_numeric()).map(|(column, _)| *column);
-    let columns = Vec::from_iter(numeric.chain(rows.label_column));
     let (mut numbers, mut bytes) = (NumberParser::new(DecimalSeparator::Point), 0);
     for (index, row) in rows.layout.sample(&rows.path).enumerate() {
         bytes += row.as_slice().len() as u64 + 1;
@@ -124,7 +132,9 @@ pub(super) struct ExampleReader {
 impl ExampleReader {
     /// Opens a file before its first row.
     pub(super) fn at_start(format: Rc<FileFormat>) -> Result<Self, DataError> {
-        Ok(Self::new(RowReader::at_start(Rc::clone(&format.rows))?, format))
+        let mut rows = RowReader::at_start(Rc::clone(&format.rows))?;
+        format.carried.inspect(|&column| rows.carry(column));
+        Ok(Self::new(rows, format))
     }
 
     /// Opens a file at a position that an earlier reader has had.
@@ -138,21 +148,33 @@ impl ExampleReader {
 
     /// Appends the current row to a batch.
     pub(super) fn encode(&mut self, batch: &mut SparseBatch) -> Result<(), DataError> {
-        self.read_pairs(|id, value| batch.push_feature(id, value))?;
-        let is_ascii = self.rows.record.as_slice().is_ascii();
-        for (column, encoder) in &self.format.features {
-            if encoder.encode(&self.rows.record[*column], is_ascii, &mut self.numbers, batch).is_err() {
-                return Err(self.not_a_number(*column));
+        let pairs = &self.format.encoders.pairs;
+        let mut centered = pairs.centered.clone();
+        self.read_pairs(|index, value| pairs.encode(index, value, batch, &mut centered))?;
+        centered.into_iter().for_each(|(index, value)| batch.push_feature(index, value));
+        self.read_words(|encoder, word| encoder.push(word, batch))?;
+        batch.finish_row(self.label()?);
+        Ok(())
+    }
+
+    /// Calls `add` with the encoder and the word of each feature column of the current row.
+    #[inline]
+    pub(super) fn read_words(&mut self, mut add: impl FnMut(&FeatureEncoder, u64)) -> Result<(), DataError> {
+        for (&column, encoder) in self.format.positions.iter().zip(&self.format.encoders.features) {
+            match encoder.encode(&self.rows.record, column, &mut self.numbers) {
+                Ok(word) => add(encoder, word),
+                Err(_) => return Err(self.not_a_number(column)),
             }
         }
-        batch.finish_row(self.label()?);
         Ok(())
     }
 
     /// The class index or the standardized target of the current row, or 0 if labels are not read.
     pub(super) fn label(&self) -> Result<f32, DataError> {
-        let label =
-            self.rows.label().map_or(Ok(0.0), |cell| self.format.labels.encode(cell, self.format.decimal));
+        let label = self
+            .rows
+            .label()
+            .map_or(Ok(0.0), |cell| self.format.encoders.labels.encode(cell, self.format.decimal));
         label.map_err(|problem| self.rows.error(problem, "correct it, or remove the line"))
     }
 

@@ -5,12 +5,10 @@
 //! files are sorted. The examples at a position depend only on the plan, so a stream needs no saved state.
 
 use std::ops::Range;
-use std::rc::Rc;
 
 use windlass_common::plan::Plan;
 use windlass_common::rng::{Rng, RngPurpose};
 
-use super::holdout::Splits;
 use super::training_files::{RowCursor, TrainingFiles};
 use crate::DataError;
 use windlass_models::SparseBatch;
@@ -61,7 +59,7 @@ pub(super) struct ShuffledStream<'a> {
     seed: u64,
     /// Distinguishes the order from that of other streams.
     first_part: u32,
-    splits: Splits,
+    files: &'a TrainingFiles<'a>,
     /// The examples of each stripe, with its reader.
     stripes: Vec<(Range<u64>, RowCursor<'a>)>,
     /// The number of examples before each fill of an epoch, and finally that of the whole epoch.
@@ -74,19 +72,20 @@ pub(super) struct ShuffledStream<'a> {
 
 impl<'a> ShuffledStream<'a> {
     /// The stream of the parts `own`, out of `parts`. Each part must have an example.
-    pub(super) fn new(files: &Rc<TrainingFiles<'a>>, own: &[u32], parts: u32) -> Self {
+    pub(super) fn new(files: &'a TrainingFiles<'a>, own: &[u32], parts: u32) -> Self {
         let plan = files.plan;
         let (count, examples) = (stripe_count(plan, parts), plan.data.train_examples);
         let start = |stripe: u64| stripe * (examples / count) + stripe.min(examples % count);
         let numbers = own.iter().flat_map(|&part| (u64::from(part)..count).step_by(parts as usize));
-        let stripes =
-            Vec::from_iter(numbers.map(|stripe| (start(stripe)..start(stripe + 1), files.cursor())));
+        let stripes = Vec::from_iter(
+            numbers.map(|stripe| (start(stripe)..start(stripe + 1), files.cursor(Vec::new()))),
+        );
         let lengths = || stripes.iter().map(|(examples, _)| examples.end - examples.start);
         let fills = lengths().sum::<u64>().div_ceil(plan.hashed().map_or(1, |hashed| hashed.shuffle_rows));
         Self {
             seed: plan.seed,
             first_part: own[0],
-            splits: Splits::of_plan(plan),
+            files,
             fill_starts: (0..=fills)
                 .map(|fill| lengths().map(|length| length * fill / fills).sum())
                 .collect(),
@@ -138,11 +137,29 @@ impl<'a> ShuffledStream<'a> {
 
     fn read_fill(&mut self, fill: u64, fills: u64) -> Result<(), DataError> {
         self.buffer.clear();
-        for (examples, cursor) in &mut self.stripes {
-            let boundary = |fill: u64| examples.start + (examples.end - examples.start) * fill / fills;
-            for example in boundary(fill)..boundary(fill + 1) {
-                cursor.read(self.splits.training_row(example))?.encode(&mut self.buffer)?;
-            }
+        let piece = |stripe: &Range<u64>| {
+            let [start, end] =
+                [fill, fill + 1].map(|fill| stripe.start + (stripe.end - stripe.start) * fill / fills);
+            start..end
+        };
+        if let Some(spool) = &self.files.spool {
+            let (mut spool, examples) = (spool.borrow_mut(), &self.files.examples);
+            let span = |range: &Range<u64>| examples.row(range.start)..examples.row(range.end - 1) + 1;
+            let stripes =
+                self.stripes.iter().map(|(stripe, _)| stripe).filter(|stripe| !piece(stripe).is_empty());
+            spool.load(
+                self.files,
+                &Vec::from_iter(stripes.clone().map(|stripe| [span(&piece(stripe)), span(stripe)])),
+            )?;
+            return stripes.map(piece).try_for_each(|piece| {
+                spool.read(self.files, span(&piece), examples.rows(piece), &mut self.buffer)
+            });
+        }
+        for (stripe, cursor) in &mut self.stripes {
+            self.files
+                .examples
+                .rows(piece(stripe))
+                .try_for_each(|row| cursor.read(row)?.encode(&mut self.buffer))?;
             if fill + 1 == fills {
                 cursor.close()?;
             }

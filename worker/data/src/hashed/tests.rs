@@ -35,7 +35,8 @@ fn planned(directory: &Path, parts: &[Vec<u8>]) -> Result<Plan, DataError> {
         Plan::parse(include_str!("../../../../tests/released/efa2f69/runs/sync/plan.toml")).unwrap();
     (plan.data.schema.features, plan.data.schema.columns) =
         (vec!["site".into()], vec!["site".into(), "label".into()]);
-    let files = scan(&plan, directory, &TextFiles::find(directory, None)?.unwrap().train, Some(true))?.files;
+    let files =
+        scan(&plan, directory, &TextFiles::of_plan(directory, &plan)?.unwrap().train, Some(true), 0)?.files;
     plan.data.schema.hashed = Some(HashedSchema {
         target: Some([0.0, 1.0]),
         test_rows: 250,

@@ -1,13 +1,12 @@
 //! Finds the user, item and rating columns from the first record of a file.
 
-use std::path::Path;
-
 use windlass_common::plan::{RatingColumns, RatingSchema};
 
-use crate::DataError;
 use crate::layout::FileLayout;
 use crate::names::NameIndex;
+use crate::parquet::Origin;
 use crate::table::quote;
+use crate::{DataError, TableFile};
 
 /// The column roles, each with its conventional [normalized](normalize) column names, starting with the most
 /// specific.
@@ -29,7 +28,7 @@ const LISTED_CHARS_MAX: usize = 200;
 
 /// Returns the value of [`RatingSchema::header`] for a training file. Errors are ignored here, because
 /// reading the ratings reports them.
-pub fn read_header(file: &Path, columns: &RatingColumns) -> Vec<String> {
+pub fn read_header(file: &TableFile, columns: &RatingColumns) -> Vec<String> {
     let found = FirstRow::read(file).and_then(|row| ColumnPositions::find(&row, columns, true)).ok();
     found.filter(|found| found.has_header).map(|found| found.fields).unwrap_or_default()
 }
@@ -40,7 +39,7 @@ pub fn read_header(file: &Path, columns: &RatingColumns) -> Vec<String> {
 /// file, or else by a conventional name. If neither is found, the position is used unless there is evidence
 /// that the layouts differ. An unreadable `file` is not an error here, because reading its ratings reports
 /// the problem.
-pub fn adapt_columns(schema: &RatingSchema, file: &Path) -> RatingColumns {
+pub fn adapt_columns(schema: &RatingSchema, file: &TableFile) -> RatingColumns {
     let fields = FirstRow::read(file).map(|row| row.fields).unwrap_or_default();
     let RatingSchema { columns, header: names, .. } = schema;
     let flags = [&columns.user, &columns.item, &columns.rating].map(Option::as_deref);
@@ -88,15 +87,15 @@ pub fn adapt_columns(schema: &RatingSchema, file: &Path) -> RatingColumns {
 
 /// The first row of a file below any title, which may be its header.
 pub(super) struct FirstRow<'a> {
-    file: &'a Path,
+    file: &'a TableFile,
     pub(super) layout: FileLayout,
     pub(super) fields: Vec<String>,
     line: u64,
 }
 
 impl<'a> FirstRow<'a> {
-    pub(super) fn read(file: &'a Path) -> Result<Self, DataError> {
-        let layout = FileLayout::read(file, None)?;
+    pub(super) fn read(file: &'a TableFile) -> Result<Self, DataError> {
+        let layout = FileLayout::read(file, None)?.without_hidden(|_, origin| origin == Origin::Index);
         let (fields, line) = layout.first_row(file)?.unwrap_or_default();
         Ok(Self { file, layout, fields, line })
     }

@@ -3,26 +3,26 @@
 mod columns;
 mod reader;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use bytemuck::cast_slice;
+use windlass_common::embedding::mix;
 use windlass_common::plan::{Plan, RatingColumns, RatingScale, RatingSchema};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
+use super::holdout::{TEST_ONE_IN, label_term};
 use super::rows::Unlabeled;
 use super::split::hold_out;
-use super::{DataError, EXAMPLES_MAX, TextFiles};
+use super::{DataError, EXAMPLES_MAX, ReadRules, TableFile, TextFiles, check_memory};
 pub use columns::{adapt_columns, read_header};
 pub use reader::{RatingReader, RatingRow};
-
-/// Without a test file, one rating in this many is held out, as for classifiers.
-const TEST_ONE_IN: usize = 6;
 
 /// The key of a user or an item in its embedding table: an integer is its own key, and other text is hashed with XXH3.
 ///
 /// `007` is text, so that it differs from `7`. `7.0` is an integer, because pandas often writes ids that way.
-pub fn key_of(id: &str) -> u64 {
-    let integer = id.strip_suffix(".0").unwrap_or(id);
+pub fn key_of(id: &str, rules: ReadRules) -> u64 {
+    let id = rules.spell(id);
+    let integer = id.strip_suffix(".0").unwrap_or(&id);
     let is_canonical = integer == "0" || !integer.trim_start_matches('-').starts_with(['0', '+']);
     integer.parse().ok().filter(|_| is_canonical).map_or_else(|| xxh3_64(id.as_bytes()), i64::cast_unsigned)
 }
@@ -44,14 +44,18 @@ impl Ratings {
     ///
     /// # Errors
     /// If a file is malformed, or none has ratings.
-    pub fn read_parts(files: &[PathBuf], columns: &RatingColumns) -> Result<(Self, Vec<String>), DataError> {
+    pub fn read_parts(
+        files: &[TableFile],
+        columns: &RatingColumns,
+    ) -> Result<(Self, Vec<String>), DataError> {
         let (mut ratings, mut unlabeled) = (Self::default(), Unlabeled::default());
         for_each_part(files, columns, true, |reader| {
             while let Some(RatingRow { user, item, rating }) = reader.next_row()? {
-                ratings.users.push(key_of(&user));
-                ratings.items.push(key_of(&item));
+                ratings.users.push(key_of(&user, files[0].rules));
+                ratings.items.push(key_of(&item, files[0].rules));
                 ratings.values.extend(rating);
                 DataError::check_limit(&files[0], "ratings", ratings.values.len() as u64, EXAMPLES_MAX)?;
+                check_memory(&files[0], ratings.bytes())?;
             }
             unlabeled.add(reader.unlabeled());
             Ok(())
@@ -109,10 +113,14 @@ impl Ratings {
         (self.values.len() * (2 * size_of::<u64>() + size_of::<f32>())) as u64
     }
 
-    /// Removes and returns `count` ratings. The selection depends only on `count` and the number of ratings.
-    fn hold_out(&mut self, count: usize) -> Self {
-        // Reading keeps the number of ratings below 2^32.
-        let (held, rest) = hold_out(self.values.len() as u32, count);
+    /// Removes and returns a test set, or so many ratings for `validation`.
+    fn hold_out(&mut self, validation: Option<usize>, rules: ReadRules) -> Self {
+        let (count, rows) = (self.values.len(), self.users.iter().zip(&self.items).zip(&self.values));
+        let hash = |((&user, &item), &value)| mix(mix(user) ^ item).wrapping_add(label_term(value, 0));
+        let (held, rest) = match rules.is_legacy {
+            true => hold_out(count, &[], validation.or(Some(count.div_ceil(TEST_ONE_IN as usize)))),
+            false => hold_out(count, &Vec::from_iter(rows.map(hash)), validation),
+        };
         let held = self.subset(&held);
         *self = self.subset(&rest);
         held
@@ -125,7 +133,7 @@ impl Ratings {
 /// # Errors
 /// If a file is unreadable or lacks a column, and those of `visit`.
 pub fn for_each_part(
-    files: &[PathBuf],
+    files: &[TableFile],
     columns: &RatingColumns,
     needs_rating: bool,
     mut visit: impl FnMut(&mut RatingReader<'_>) -> Result<(), DataError>,
@@ -143,8 +151,8 @@ pub fn for_each_part(
 ///
 /// # Errors
 /// If there are none.
-pub fn rating_files(path: &Path, schema: &RatingSchema) -> Result<TextFiles, DataError> {
-    TextFiles::require(path, schema.test_path.as_deref().map(Path::new))
+pub fn rating_files(path: &Path, schema: &RatingSchema, rules: ReadRules) -> Result<TextFiles, DataError> {
+    TextFiles::require(path, schema.test_path.as_deref().map(Path::new), rules)
 }
 
 /// A run's ratings, split for training, validation and testing.
@@ -165,8 +173,8 @@ pub struct RatingData {
 pub enum TestRatings {
     /// Ratings that were held out of the training file.
     HeldOut(Ratings),
-    /// A separate file, or a directory with test files, with the columns of the first.
-    File(PathBuf, RatingColumns),
+    /// Separate files, with the columns of the first.
+    Files(Vec<TableFile>, RatingColumns),
 }
 
 impl TestRatings {
@@ -178,7 +186,7 @@ impl TestRatings {
     pub fn load_with_warnings(self) -> Result<(Ratings, Vec<String>), DataError> {
         match self {
             Self::HeldOut(ratings) => Ok((ratings, Vec::new())),
-            Self::File(path, columns) => Ratings::read_parts(&TextFiles::of_test(&path)?, &columns),
+            Self::Files(files, columns) => Ratings::read_parts(&files, &columns),
         }
     }
 }
@@ -189,22 +197,20 @@ impl RatingData {
     /// # Errors
     /// If a file is malformed, has too few ratings, or does not match the plan's fingerprint.
     pub fn load(plan: &Plan, schema: &RatingSchema, path: &Path) -> Result<Self, DataError> {
-        let files = rating_files(path, schema)?;
+        let rules = ReadRules::of(plan);
+        let files = rating_files(path, schema, rules)?;
         let (mut train, warnings) =
             Ratings::read_parts(&files.train, &adapt_columns(schema, &files.train[0]))?;
         let test = match (files.test.first(), train.values.len()) {
-            (Some(first), _) => {
-                let source = schema.test_path.as_ref().map_or(path.to_owned(), PathBuf::from);
-                TestRatings::File(source, adapt_columns(schema, first))
-            }
+            (Some(first), _) => TestRatings::Files(files.test.clone(), adapt_columns(schema, first)),
             (None, 1) => return Err(DataError::TooFewToHoldOut { file: path.to_owned() }),
-            (None, count) => TestRatings::HeldOut(train.hold_out(count.div_ceil(TEST_ONE_IN))),
+            (None, _) => TestRatings::HeldOut(train.hold_out(None, rules)),
         };
         let (sought, found) = (plan.data.validation, train.values.len());
         if sought >= found as u64 {
             return Err(DataError::Validation { sought, found, source_path: path.to_owned() });
         }
-        let validation = (sought > 0).then(|| train.hold_out(sought as usize));
+        let validation = (sought > 0).then(|| train.hold_out(Some(sought as usize), rules));
         if !plan.data.fingerprint.is_empty() && train.fingerprint() != plan.data.fingerprint {
             let problem = "these are not the ratings that the run was planned with";
             return Err(DataError::invalid(path, None, problem, "pass the original data with `--data`"));
@@ -223,6 +229,7 @@ mod tests {
 
     #[test]
     fn only_plain_integers_are_their_own_keys() {
+        let key_of = |id| key_of(id, ReadRules::default());
         assert_eq!(["0", "7", "7.0", "-1"].map(key_of), [0, 7, 7, u64::MAX]);
         for text in ["007", "+7", "-0", "7.5", "18446744073709551615", "alice"] {
             assert_eq!(key_of(text), xxh3_64(text.as_bytes()), "{text}");

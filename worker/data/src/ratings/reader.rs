@@ -1,16 +1,15 @@
 //! Reads and validates the rows of a ratings file, one at a time.
 
 use std::borrow::Cow;
-use std::path::Path;
 
 use windlass_common::plan::RatingColumns;
 
 use super::columns::{ColumnPositions, FirstRow};
 use super::no_ratings_error;
-use crate::DataError;
 use crate::columns::{ColumnRole, find_carried};
 use crate::rows::{RowFormat, RowReader, Unlabeled};
 use crate::text::decode;
+use crate::{DataError, TableFile};
 
 /// The largest accepted magnitude of a rating, chosen so that squared errors fit in an f32.
 const RATING_MAX: f32 = 1e15;
@@ -30,7 +29,7 @@ pub struct RatingRow<'a> {
 
 /// An open ratings file.
 pub struct RatingReader<'a> {
-    file: &'a Path,
+    file: &'a TableFile,
     rows: RowReader,
     /// The indices of the user, item and rating columns.
     positions: ColumnPositions,
@@ -49,7 +48,7 @@ impl<'a> RatingReader<'a> {
     ///
     /// # Errors
     /// If the file is unreadable or empty, or lacks a column.
-    pub fn open(file: &'a Path, columns: &RatingColumns) -> Result<Self, DataError> {
+    pub fn open(file: &'a TableFile, columns: &RatingColumns) -> Result<Self, DataError> {
         Self::new(file, columns, true)?.ok_or_else(|| no_ratings_error(file))
     }
 
@@ -57,7 +56,7 @@ impl<'a> RatingReader<'a> {
     ///
     /// # Errors
     /// If the file is unreadable or empty, or lacks the user or item column.
-    pub fn open_pairs(file: &'a Path, columns: &RatingColumns) -> Result<Self, DataError> {
+    pub fn open_pairs(file: &'a TableFile, columns: &RatingColumns) -> Result<Self, DataError> {
         Self::new(file, columns, false)?.ok_or_else(|| no_ratings_error(file))
     }
 
@@ -80,7 +79,7 @@ impl<'a> RatingReader<'a> {
             if self.has_header() { field.clone() } else { format!("column {}", position + 1) }
         };
         let names = Vec::from_iter(self.positions.fields.iter().enumerate().map(name));
-        self.carried = Some(find_carried(self.file, &names, flag)?);
+        self.rows.carry(*self.carried.insert(find_carried(self.file, &names, flag)?));
         Ok(())
     }
 
@@ -111,7 +110,7 @@ impl<'a> RatingReader<'a> {
 
     /// Returns `None` if the file has no text at all.
     pub(super) fn new(
-        file: &'a Path,
+        file: &'a TableFile,
         columns: &RatingColumns,
         needs_rating: bool,
     ) -> Result<Option<Self>, DataError> {
@@ -152,6 +151,10 @@ impl<'a> RatingReader<'a> {
 
     fn rating(&self) -> Result<Option<f32>, DataError> {
         let Some(position) = self.positions.rating else { return Ok(None) };
+        let stored = self.rows.record.stored_number(position);
+        if stored.abs() <= RATING_MAX {
+            return Ok(Some(stored));
+        }
         let field = self.field(position, "rating")?;
         let number = match field.split_once(',') {
             // Treat a comma as a decimal separator, unless three digits follow, in which case it may separate

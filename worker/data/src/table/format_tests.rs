@@ -55,7 +55,8 @@ fn load_with_schema(bytes: impl AsRef<[u8]>, schema: &Schema) -> Result<Data, Da
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("some.csv");
     std::fs::write(&file, bytes).unwrap();
-    let (train, test, names) = load_with_holdout(&[file], ColumnOptions { schema, ..LABEL_ONLY })?;
+    let (train, test, names) =
+        load_with_holdout(&[TableFile::new(&file)], ColumnOptions { schema, ..LABEL_ONLY })?;
     Ok(Data { train, test, source: PathBuf::new(), names })
 }
 
@@ -125,7 +126,7 @@ fn labels_are_the_same_numbers_in_both_files() {
     let write = |name: &str, text: &str| {
         let path = directory.path().join(name);
         std::fs::write(&path, text).unwrap();
-        [path]
+        [TableFile::new(&path)]
     };
     let train = write("train.csv", "a,label\n1,0\n2,1\n3,2\n");
     let test = write("test.csv", "LABEL;A\n2,0;3,5\n0,0;1,5\n");
@@ -213,17 +214,38 @@ fn a_schema_names_classes_and_columns() {
     labels.sort_unstable();
     assert_eq!((&labels[..], data.train.classes()), (&[0, 2, 2][..], 3));
     let mut gathered = BatchBuffer::default();
-    data.train.gather(&[0, 1], &mut gathered);
-    assert_eq!(gathered.floats, [2.0, 1.0, 2.0, 1.0]);
+    data.train.gather(&[0], &mut gathered);
+    assert_eq!(gathered.floats, [2.0, 1.0]);
     let error = |text: &str| load_with_schema(text, &schema).unwrap_err().to_string();
     assert!(
         error("a,b,label\n1,2,w\n1,2,x\n")
             .contains("line 2: label w does not occur in the plan, whose classes are z, y, x")
     );
     assert!(
-        error("a,b,c,label\n1,2,3,x\n1,2,3,x\n").ends_with("has a column c, which the plan does not have")
+        error("a,b,c,label\n1,2,3,x\n1,2,3,x\n").contains("has a column c, which the plan does not have")
     );
-    assert!(error("a,label\n1,x\n1,x\n").ends_with("has no column b, which the plan has"));
+    assert!(error("a,label\n1,x\n1,x\n").contains("has no column b, which the plan has"));
+}
+
+#[test]
+fn spark_quotes_are_read_and_other_backslashes_stay() {
+    for (cell, expected) in [
+        (r#""15\" screen, matte""#, r#"15" screen, matte"#),
+        (r#""15\", matte""#, r#"15", matte"#),
+        (r#""{\"a\": \"b\\c\"}""#, r#"{"a": "b\c"}"#),
+        (r#""screen 15\"""#, r#"screen 15""#),
+        ("\"a\\\" b\nc \\\"d\\\"\"", "a\" b\nc \"d\""),
+        (r#""C:\files\""#, r"C:\files\"),
+        (r#""say \""hi\"" now""#, r#"say \"hi\" now"#),
+    ] {
+        let data = load_bytes(format!("a,label,b\n1,{cell},2\n3,~,4\n")).unwrap();
+        assert_eq!(data.names.classes, [expected, "~"]);
+    }
+    // Two backslashes are one only in a file that is evidently Spark's.
+    for (quote, expected) in [(r#"\""#, r"a\b,"), (r#""""#, r"a\\b,")] {
+        let data = load_bytes(format!("a,label\n1,\"a\\\\b,\"\n2,\"z{quote}\"\n")).unwrap();
+        assert_eq!(data.names.classes, [expected, "z\""]);
+    }
 }
 
 #[test]

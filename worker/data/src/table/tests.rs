@@ -18,17 +18,11 @@ static EMPTY_SCHEMA: Schema = Schema {
     ratings: None,
     columns: Vec::new(),
     test_path: None,
+    legacy_tables: false,
     hashed: None,
 };
 /// Options that read labels from the column `label`, with no group column and an empty schema.
-pub(super) const LABEL_ONLY: ColumnOptions<'static> = ColumnOptions {
-    label: "label",
-    group: None,
-    carried: None,
-    schema: &EMPTY_SCHEMA,
-    merges_numeric_labels: true,
-    skips_missing_labels: true,
-};
+pub(super) const LABEL_ONLY: ColumnOptions<'static> = ColumnOptions::new(&EMPTY_SCHEMA);
 /// Like `LABEL_ONLY`, but the column `writer` identifies each example's client.
 const GROUPED_BY_WRITER: ColumnOptions<'static> = ColumnOptions { group: Some("writer"), ..LABEL_ONLY };
 
@@ -40,18 +34,22 @@ fn read_columns(text: impl AsRef<[u8]>, columns: ColumnOptions<'_>) -> Result<Cs
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("some.csv");
     std::fs::write(&file, text).unwrap();
-    CsvTable::open(&[file], columns, FileRole { has_owners: true, has_labels: true, expected: None })
-        .map_err(|error| error.to_string().replace(&format!("{}/", directory.path().display()), ""))
+    CsvTable::open(
+        &[TableFile::new(&file)],
+        columns,
+        FileRole { has_owners: true, has_labels: true, expected: None },
+    )
+    .map_err(|error| error.to_string().replace(&format!("{}/", directory.path().display()), ""))
 }
 
 fn error(text: impl AsRef<[u8]>) -> String {
     read(text).unwrap_err()
 }
 
-fn write(directory: &Path, name: &str, text: &str) -> [PathBuf; 1] {
+fn write(directory: &Path, name: &str, text: &str) -> [TableFile; 1] {
     let path = directory.join(name);
     std::fs::write(&path, text).unwrap();
-    [path]
+    [TableFile::new(&path)]
 }
 
 fn dataset(table: CsvTable) -> Dataset {
@@ -144,7 +142,7 @@ fn single_file_split_is_deterministic() {
     let file = write(directory.path(), "data.csv", &format!("a,class\n{rows}"));
     let (train, test, names) =
         load_with_holdout(&file, ColumnOptions { label: "class", ..LABEL_ONLY }).unwrap();
-    assert_eq!((train.len(), test.len()), (50, 10));
+    assert_eq!((train.len() + test.len(), (4..=16).contains(&test.len())), (60, true));
     let values = |dataset: &Dataset| {
         let mut gathered = BatchBuffer::default();
         let all: Vec<u32> = (0..dataset.len() as u32).collect();
@@ -209,7 +207,7 @@ fn only_training_examples_have_groups() {
     let rows: String = (0..12).map(|i| format!("{i},w{i},x\n")).collect();
     let one = write(directory.path(), "one.csv", &format!("a,writer,label\n{rows}"));
     let (train_set, test_set, _) = load_with_holdout(&one, GROUPED_BY_WRITER).unwrap();
-    assert_eq!((train_set.groups().unwrap().names.len(), test_set.groups()), (10, None));
+    assert_eq!((train_set.groups().unwrap().names.len(), test_set.groups()), (12 - test_set.len(), None));
 }
 
 proptest! {

@@ -52,6 +52,8 @@ pub(crate) struct Conditions {
     pub(crate) validation: Option<u64>,
     /// `None` for a script, and until [`Self::resolve_budget`] has run.
     pub(crate) budget: Option<Budget>,
+    /// Whether the runs complete a comparison that reads tables by the earlier rules.
+    pub(super) legacy_tables: bool,
 }
 
 impl Conditions {
@@ -89,8 +91,15 @@ impl Conditions {
             check_varied(flag, &shared)?;
             shared.extend(value, |_| true);
         }
-        let mut this =
-            Self { workload, modes, shared, own: flags.set.clone(), validation: None, budget: None };
+        let mut this = Self {
+            workload,
+            modes,
+            shared,
+            own: flags.set.clone(),
+            validation: None,
+            budget: None,
+            legacy_tables: false,
+        };
         this.check_effects()?;
         varied.into_iter().try_for_each(|(flag, value)| this.check_all_follow(flag, value, flags))?;
         this.add_defaults()?;
@@ -304,7 +313,7 @@ impl Conditions {
             RunConfig::without_checkpoints(workload, TrainingFlags { command, ..flags.values }, given);
         config.script_lr = script_lr;
         config.budget = self.budget;
-        config.is_compared = true;
+        (config.is_compared, config.legacy_tables) = (true, self.legacy_tables);
         Ok(config)
     }
 

@@ -123,6 +123,7 @@ impl Record {
                     if stored.format < 17 {
                         stored.training.evaluate_early = plan.training.evaluate_early;
                     }
+                    stored.data.schema.legacy_tables |= stored.format < 18 && plan.data.schema.legacy_tables;
                     Plan { name: plan.name.clone(), format: plan.format, ..stored }.to_text()
                         == plan.to_text()
                 }),

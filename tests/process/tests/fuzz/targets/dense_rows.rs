@@ -4,7 +4,8 @@
 use std::path::Path;
 
 use windlass_data::{
-    BatchBuffer, ColumnKind, DataError, Extent, InferredColumn, Scaling, infer_parts, load_for_plan,
+    BatchBuffer, ColumnKind, DataError, Extent, InferredColumn, Scaling, TableFile, infer_parts,
+    load_for_plan,
 };
 use windlass_models::Features;
 
@@ -20,7 +21,9 @@ pub(crate) fn check(input: &[u8]) -> bool {
 
 fn read(file: &Path) -> Result<u64, DataError> {
     let (mut plan, _) = data_file::plan_for(file)?;
-    for InferredColumn { name, kind, .. } in infer_parts(&plan, &[file.to_owned()], Extent::Whole)?.columns {
+    for InferredColumn { name, kind, .. } in
+        infer_parts(&plan, &[TableFile::new(file)], Extent::Whole)?.columns
+    {
         let schema = &mut plan.data.schema;
         match kind {
             ColumnKind::Numeric => {}

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use windlass_common::plan::{HashedSchema, Plan};
 use windlass_data::hashed::{ExampleSource, LabelKind, TrainingFiles, scan};
-use windlass_data::{ColumnKind, DataError, Extent, FileKind, InferredColumn, infer_parts};
+use windlass_data::{ColumnKind, DataError, Extent, FileKind, InferredColumn, TableFile, infer_parts};
 use windlass_models::SparseBatch;
 
 use crate::data_file;
@@ -24,8 +24,8 @@ pub(crate) fn check(input: &[u8]) -> bool {
 
 /// Returns `None` if the launcher rejects the labels.
 fn read(file: &Path) -> Result<Option<SparseBatch>, DataError> {
-    let (mut plan, files) = (plan_features(file)?, vec![file.to_owned()]);
-    let scan = scan(&plan, file, &files, None)?;
+    let (mut plan, files) = (plan_features(file)?, vec![TableFile::new(file)]);
+    let scan = scan(&plan, file, &files, None, 0)?;
     let (rows, hashed) = (scan.files[0].end().rows, plan.data.schema.hashed.as_mut().unwrap());
     (hashed.files, hashed.numeric) = (scan.files, scan.numeric);
     match scan.labels {
@@ -49,7 +49,7 @@ fn plan_features(file: &Path) -> Result<Plan, DataError> {
     let mut hashed = HashedSchema { libsvm: kind == FileKind::Libsvm, ..HashedSchema::default() };
     if !hashed.libsvm {
         for InferredColumn { name, kind, .. } in
-            infer_parts(&plan, &[file.to_owned()], Extent::Sample)?.columns
+            infer_parts(&plan, &[TableFile::new(file)], Extent::Sample)?.columns
         {
             if kind == ColumnKind::Numeric {
                 hashed.numeric.insert(name.clone(), [0.0, 1.0]);

@@ -1,6 +1,7 @@
 //! The files of ratings. An accepted file must have a user, an item and a finite rating in every row.
 
 use windlass_common::plan::RatingColumns;
+use windlass_data::TableFile;
 use windlass_data::ratings::Ratings;
 
 use crate::data_file;
@@ -19,7 +20,7 @@ pub(crate) fn examples() -> Vec<Vec<u8>> {
 
 pub(crate) fn check(input: &[u8]) -> bool {
     data_file::check(input, |file| {
-        let (ratings, _) = Ratings::read_parts(&[file.to_owned()], &RatingColumns::default())?;
+        let (ratings, _) = Ratings::read_parts(&[TableFile::new(file)], &RatingColumns::default())?;
         assert_eq!([ratings.users.len(), ratings.items.len()], [ratings.values.len(); 2]);
         assert!(ratings.scale().deviation.is_finite());
         Ok(ratings.fingerprint())

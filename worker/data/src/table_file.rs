@@ -1,0 +1,79 @@
+//! Names a file of a dataset, together with the rules by which a run reads it.
+
+use std::borrow::Cow;
+use std::ops::Deref;
+use std::path::{Path, PathBuf};
+
+use windlass_common::plan::Plan;
+
+use super::text::decode;
+use super::values::canonical;
+
+/// Which of the earlier ways of reading tables a run depends on. A new run depends on none.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ReadRules {
+    /// See [`Plan::has_legacy_tables`].
+    pub(super) is_legacy: bool,
+    /// Whether the plan itself is that old, so that its data may be a Delta table.
+    pub(super) is_legacy_plan: bool,
+}
+
+impl ReadRules {
+    /// The rules of a run.
+    pub fn of(plan: &Plan) -> Self {
+        Self { is_legacy: plan.has_legacy_tables(), is_legacy_plan: plan.format < 18 }
+    }
+
+    /// The spelling by which a model knows a category, an id or a class.
+    pub(super) fn spell(self, text: &str) -> Cow<'_, str> {
+        match canonical(text.as_bytes()).filter(|_| !self.is_legacy) {
+            Some(bytes) => String::from_utf8_lossy(&bytes).into_owned().into(),
+            None => text.into(),
+        }
+    }
+
+    /// The same for a cell.
+    pub(super) fn spell_cell(self, cell: &[u8]) -> Cow<'_, str> {
+        match decode(cell) {
+            Cow::Borrowed(text) => self.spell(text),
+            decoded => self.spell(&decoded).into_owned().into(),
+        }
+    }
+}
+
+/// A file with rows.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TableFile {
+    path: PathBuf,
+    /// The number of directories between the path that the user has given and the file.
+    pub(super) depth: usize,
+    pub(super) rules: ReadRules,
+}
+
+impl TableFile {
+    /// A file that a new run reads by itself.
+    pub fn new(path: &Path) -> Self {
+        Self::below(path, path.to_owned(), ReadRules::default())
+    }
+
+    /// A file of the dataset at `root`, which may be the file itself.
+    pub(super) fn below(root: &Path, path: PathBuf, rules: ReadRules) -> Self {
+        let depth = path.strip_prefix(root).map_or(0, |name| name.components().skip(1).count());
+        Self { path, depth, rules }
+    }
+
+    /// The directories such as `day=3` between the path that the user has given and the file.
+    pub fn partitions(&self) -> impl Iterator<Item = &Path> {
+        let is_partition =
+            |path: &&Path| path.file_name().is_some_and(|name| name.as_encoded_bytes().contains(&b'='));
+        self.ancestors().skip(1).take(self.depth).filter(is_partition)
+    }
+}
+
+impl Deref for TableFile {
+    type Target = Path;
+
+    fn deref(&self) -> &Path {
+        &self.path
+    }
+}
