@@ -110,7 +110,7 @@ def test_a_model_can_be_applied_to_one_partition_and_an_index_can_identify_rows(
     assert tomllib.loads(windlass("plan --data events/day=1 --classes 0,1").stdout)["data"]["schema"][
         "features"
     ] == ["x"]
-    windlass(f"train --run-dir run --data events --categorical day {SHORT}")
+    windlass("train --run-dir run --data events --categorical day")
     lines = windlass("predict run --data events/day=1 --id-column id").stdout.splitlines()[1:]
     assert [line.split(",")[:2] for line in lines] == [[f"r{row}", "1"] for row in range(1, 90, 3)]
 

@@ -170,7 +170,8 @@ def test_labels_skew_the_clients_of_a_regression_and_of_libsvm(workspace, data, 
     assert summary["test_rmse"] < 1.5 if data == "a.csv" else summary["test_auc"] > 0.99
     if mode == "fedavg":
         counts = np.array(json.loads((workspace.path / "run/clients.json").read_text())["class_counts"])
-        assert counts.sum() == 500 and np.median(counts.max(1) / counts.sum(1)) > 0.95
+        rows = tomllib.loads((workspace.path / "run/plan.toml").read_text())["data"]["train_examples"]
+        assert counts.sum() == rows and np.median(counts.max(1) / counts.sum(1)) > 0.95
     windlass(workspace, "train --resume run --epochs 10")
 
 

@@ -9,13 +9,15 @@ use serde_json::Value;
 use windlass_process_tests::{Ended, program, start, summary};
 
 const WITHIN: Duration = Duration::from_secs(180);
-/// A small table with three classes that overlap.
+/// The rows of data.csv that are not held out.
+const TRAINING_ROWS: u64 = 239;
 const FLAGS: &str = "train -q --data data.csv --model mlp:2-8-3 --batch-size 10 --servers 2 --workers 2";
 
 fn windlass(folder: &Path, arguments: &str) -> Ended {
     start("windlass", &arguments.split_whitespace().collect::<Vec<_>>(), folder).end(WITHIN)
 }
 
+/// A small table with three classes that overlap.
 fn folder() -> tempfile::TempDir {
     let folder = tempfile::tempdir().unwrap();
     let row = |i: u32| {
@@ -49,7 +51,8 @@ fn a_finished_run_goes_on_for_longer_and_others_begin_from_it() {
     std::thread::sleep(Duration::from_secs(2));
     windlass(path, "train -q --resume run --epochs 12 --lr 0.002 --schedule constant --workers 1").well();
     let (second, number) = (summary(&path.join("run")), |s: &Value, name: &str| s[name].as_f64().unwrap());
-    assert_eq!((number(&first, "examples"), number(&second, "examples")), (1000.0, 3000.0));
+    let whole_batches = |epochs: u64| (epochs * TRAINING_ROWS).next_multiple_of(10) as f64;
+    assert_eq!([&first, &second].map(|summary| number(summary, "examples")), [4, 12].map(whole_batches));
     let span_s = (number(&second, "last_step_us") - number(&second, "first_step_us")) / 1e6;
     assert!(number(&second, "training_s") <= span_s - 2.0, "{second}");
     let evaluated = evaluations(&path.join("run"));
@@ -114,5 +117,5 @@ fn a_batch_that_is_larger_than_the_data_is_one_step_a_pass() {
     )
     .well();
     let summary = summary(&folder.path().join("run"));
-    assert_eq!((summary["steps"].as_u64(), summary["examples"].as_u64()), (Some(6), Some(1500)));
+    assert_eq!((summary["steps"].as_u64(), summary["examples"].as_u64()), (Some(6), Some(6 * TRAINING_ROWS)));
 }
