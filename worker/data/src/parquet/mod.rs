@@ -4,7 +4,8 @@
 mod batch;
 #[cfg(feature = "parquet")]
 mod reader;
-#[cfg(all(test, feature = "parquet"))]
+#[cfg(test)]
+#[cfg(feature = "parquet")]
 mod tests;
 #[cfg(not(feature = "parquet"))]
 mod unsupported;
