@@ -222,7 +222,7 @@ def test_classes_that_look_accidental_get_a_warning(workspace, windlass):
     table = "color,size,target\n" + "red,S,True\nblue,L,False\n" * 20
     for text, warning in (
         ("North school,class,5B\n" + table, 'line 2: the class "size" occurs only once'),
-        (table + "red,S,True.\n" * 2, 'line 42: "True." and "True" are different classes'),
+        (table.replace("True", "Yes") + "red,S,YES\n" * 2, 'line 42: "YES" and "Yes" are different classes'),
     ):
         (workspace.path / "data.csv").write_text(text)
         assert warning in windlass("plan --data data.csv").stderr

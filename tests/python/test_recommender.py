@@ -254,7 +254,12 @@ def test_the_chosen_columns_are_named(finished):
 def test_init_from_warns_if_other_ratings_are_held_out(workspace, model):
     train(workspace, "old", "--data train.csv --epochs 1")
     write(workspace.path / "grown.csv", TRAINING + TEST)
-    for data, warns in ("train.csv", False), ("grown.csv", False), ("grown.csv --validation 50", True):
+    for data, warns in [
+        ("train.csv", False),
+        ("grown.csv", False),
+        ("grown.csv --test-data test.csv", False),
+        ("grown.csv --validation 50", True),
+    ]:
         result = workspace.run(*TRAIN, *f"--init-from old --epochs 1 --data {data}".split())
         assert ("too good" in result.stderr) == warns
 

@@ -11,6 +11,7 @@ import pytest
 from workspace import ROOT, requires
 
 pd = pytest.importorskip("pandas")
+pytestmark = pytest.mark.ci
 
 SHORT = "--workers 2 --servers 1 --epochs 2"
 # Only the build of `--all` reads Parquet. In CI, the tests of `windlass-data` cover it.

@@ -1,6 +1,7 @@
 """Sites that validate a run after it has ended."""
 
 import json
+import tomllib
 
 import framework_site
 import numpy as np
@@ -70,8 +71,9 @@ def test_csv_sites_report_the_auc_of_the_rows_that_they_do_not_train_on(study):
         study.join(name, "--data", "data.csv", "--validate-only").finish()
 
     live, returned, external = study.events("validation")[-1], *(late_results(study, n)[3] for n in (1, 2))
-    assert live["examples"] == returned["examples"] == pytest.approx(100, abs=25)
-    assert external["examples"] == 600
+    plan = study.workspace.run("windlass", "plan", "--data", "data.csv").stdout
+    held_out = 600 - tomllib.loads(plan)["data"]["train_examples"]
+    assert [result["examples"] for result in (live, returned, external)] == [held_out, held_out, 600]
     assert returned["metrics"] == pytest.approx(live["metrics"], abs=1e-4)
     weight = next(tensor for tensor in study.workspace.model("study").values() if tensor.ndim == 2)
     scores = x @ weight @ [-1, 1]

@@ -214,8 +214,10 @@ fn a_schema_names_classes_and_columns() {
     labels.sort_unstable();
     assert_eq!((&labels[..], data.train.classes()), (&[0, 2, 2][..], 3));
     let mut gathered = BatchBuffer::default();
-    data.train.gather(&[0], &mut gathered);
-    assert_eq!(gathered.floats, [2.0, 1.0]);
+    for part in [&data.train, &data.test] {
+        part.gather(&Vec::from_iter(0..part.len() as u32), &mut gathered);
+        assert_eq!(gathered.floats, [2.0, 1.0].repeat(part.len()));
+    }
     let error = |text: &str| load_with_schema(text, &schema).unwrap_err().to_string();
     assert!(
         error("a,b,label\n1,2,w\n1,2,x\n")
