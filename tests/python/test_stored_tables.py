@@ -8,7 +8,7 @@ import uuid
 
 import numpy as np
 import pytest
-from workspace import ROOT, requires
+from workspace import ROOT, can_create_namespaces, requires
 
 pd = pytest.importorskip("pandas")
 pytestmark = pytest.mark.ci
@@ -250,3 +250,15 @@ def test_a_table_that_exceeds_a_memory_limit_is_a_system_error(workspace):
         "bash", "-c", "ulimit -d 80000; windlass train --data a.csv --model mlp:1000-2", code=6
     ).stderr
     assert "error: out of memory" in errors and "\nhint: " in errors
+
+
+@pytest.mark.skipif(not can_create_namespaces(), reason="needs root on Linux, and iproute2")
+def test_a_table_that_exceeds_the_limit_of_a_container_is_a_system_error(workspace):
+    (workspace.path / "a.csv").write_text("x,y,label\n" + "1,2,0\n2,1,1\n" * 100_000)
+    script = """
+        echo 0::/ >membership; mount --bind membership /proc/$$/cgroup; mount -t tmpfs none /sys/fs/cgroup
+        echo 2000000 >/sys/fs/cgroup/memory.max; echo 0 >/sys/fs/cgroup/memory.swap.max
+        exec windlass train --data a.csv
+    """
+    errors = workspace.run("unshare", "--mount", "sh", "-ec", script, code=6).stderr
+    assert "a.csv does not fit into the limit of 2 MB" in errors

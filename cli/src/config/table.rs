@@ -34,6 +34,12 @@ impl Table {
             return Ok(None);
         };
         note_other_files(&files, plan.data.schema.test_path.as_ref());
+        if let names @ [_, ..] = &Vec::from_iter(files.later_columns())[..] {
+            remark_once(&format!(
+                "note: ignoring the columns that the first part lacks, as pandas does: {}",
+                preview_names(names)
+            ));
+        }
         let (file, label) = (&files.train[0], &mut plan.data.label_column);
         if may_choose_label && let Some(name) = data::other_label_column(file) {
             *label = name.into();

@@ -108,11 +108,16 @@ fn detect_table(
 ) -> Result<FileLayout, DataError> {
     let first = role.expected.and_then(|expected| expected.features.first()).filter(|_| !role.has_labels);
     let (sought, known) = (first.map_or(columns.label, String::as_str), &columns.schema.columns);
+    let features = role.expected.map_or(&[][..], |expected| expected.features);
+    let needed = features.iter().map(String::as_str).chain([columns.label]).chain(columns.group);
     let named =
-        role.expected.map_or(&[][..], |expected| expected.features).iter().chain(&columns.schema.dropped);
-    let named = named.map(String::as_str).chain([columns.label]).chain(columns.group).chain(columns.carried);
-    let mut layout = FileLayout::read(file, Some(sought))?
-        .without_hidden(|name, _| named.clone().any(|other| other.eq_ignore_ascii_case(name)));
+        needed.clone().chain(columns.schema.dropped.iter().map(String::as_str)).chain(columns.carried);
+    let mut layout = FileLayout::read(file, Some(sought))?;
+    if layout.is_parquet && file.is_later_part && !features.is_empty() && !file.rules.is_legacy {
+        layout.conform(&Vec::from_iter(needed));
+    }
+    let mut layout =
+        layout.without_hidden(|name, _| named.clone().any(|other| other.eq_ignore_ascii_case(name)));
     if layout.kind == FileKind::Libsvm {
         let hint =
             "train on LIBSVM files with `--model logistic` or `fm:FACTORS`, and do not mix the formats";

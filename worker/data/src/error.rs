@@ -24,7 +24,7 @@ pub enum DataError {
     #[error("the dataset is incomplete: no {sought} in {}", folder.display())]
     Missing { sought: String, folder: PathBuf },
     #[error("both {first} and {second} in {} could be the {role}; hint: keep one dataset per directory", folder.display())]
-    Ambiguous { role: &'static str, first: String, second: String, folder: PathBuf },
+    Ambiguous { role: String, first: String, second: String, folder: PathBuf },
     #[error("cannot read {}: {source}", file.display())]
     Read { file: PathBuf, source: io::Error },
     #[error("{} is not a valid gzip file: {source}", file.display())]

@@ -1,10 +1,12 @@
 //! Finds the tables that a data path stands for.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use windlass_common::plan::Plan;
 
 use super::layout::FileLayout;
+use super::names::NameIndex;
 use super::{DataError, ReadRules, TableFile, idx, lakehouse, preview_names};
 
 /// The extensions of part files, before any `.gz`. They may also have a number, or none.
@@ -67,6 +69,7 @@ impl TextFiles {
             files.separate_splits();
             files.check_no_test_data()?;
         }
+        files.mark_later_parts();
         Ok(Some(files).filter(|files| !files.train.is_empty()))
     }
 
@@ -107,8 +110,24 @@ impl TextFiles {
             files.add_directory()?;
             files.separate_splits();
         }
+        files.mark_later_parts();
         let found = [files.test, files.train].into_iter().find(|files| !files.is_empty());
         found.ok_or_else(|| DataError::missing("test.csv", path))
+    }
+
+    /// The columns that are not read, because only Parquet parts after the first one have them.
+    pub fn later_columns(&self) -> BTreeSet<String> {
+        let parts = self.train.iter().filter(|file| self.train.len() > 1 && is_parquet(file));
+        let mut layouts = parts.filter_map(|file| FileLayout::read(file, None).ok());
+        let first = NameIndex::new(&layouts.next().map(|layout| layout.names).unwrap_or_default());
+        let later = layouts.flat_map(|layout| layout.without_hidden(|_, _| false).names);
+        later.filter(|name| !name.is_empty() && first.find(name).is_none()).collect()
+    }
+
+    fn mark_later_parts(&mut self) {
+        for file in self.train.iter_mut().skip(1).chain(self.test.iter_mut().skip(1)) {
+            file.is_later_part = true;
+        }
     }
 
     fn file(&self, path: PathBuf) -> TableFile {

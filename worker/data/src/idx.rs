@@ -4,98 +4,62 @@
 //! one-dimensional one), a big-endian 32-bit size per dimension, and then the bytes (Y. LeCun, C. Cortes, C.
 //! J. C. Burges, "The MNIST database").
 
+use std::io::{BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
 
+use flate2::bufread::MultiGzDecoder;
 use windlass_common::plan::Schema;
 
-use super::source::FileSource;
+use super::pipe::SharedFile;
+use super::text::{GZIP_MAGIC, read_error};
 use super::{BYTES_MAX, Data, DataError, DataNames, Dataset, EXAMPLES_MAX, FEATURES_MAX, Features, built_in};
 
-/// The four files of an IDX dataset: images and labels, for training and for testing.
-#[derive(Debug)]
-pub(super) struct IdxFiles {
-    train: SplitFiles,
-    test: SplitFiles,
-}
+/// The maximum compression ratio of Deflate, in which a match of 258 bytes can take as little as two bits.
+const COMPRESSION_RATIO_MAX: u64 = 1032;
 
-/// The paths of the image and label files of either the training set or the test set.
-#[derive(Debug)]
-struct SplitFiles {
-    images: PathBuf,
-    labels: PathBuf,
-}
+/// What a file holds, and its number of dimensions.
+type IdxKind = (&'static str, u32);
+const IMAGES: IdxKind = ("images", 3);
+const LABELS: IdxKind = ("labels", 1);
 
-/// Whether an IDX file holds images or labels.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum IdxKind {
-    Images,
-    Labels,
-}
-
-impl IdxKind {
-    fn name(self) -> &'static str {
-        match self {
-            Self::Images => "images",
-            Self::Labels => "labels",
-        }
-    }
-
-    fn dimensions(self) -> usize {
-        match self {
-            Self::Images => 3,
-            Self::Labels => 1,
-        }
-    }
-
-    /// The magic number, which combines the type code for unsigned bytes (0x08) with the number of
-    /// dimensions.
-    fn magic(self) -> u32 {
-        0x0800 | self.dimensions() as u32
-    }
-}
+/// The files of the training images and labels, and those of the test set.
+pub(super) type IdxFiles = [[PathBuf; 2]; 2];
 
 /// Finds the files of an IDX dataset in a directory. Returns `None` if none of them is present.
-///
-/// Files are recognized by substrings of their names, so that the names of both MNIST and EMNIST work.
 pub(super) fn find(directory: &Path) -> Result<Option<IdxFiles>, DataError> {
-    let names = file_names(directory)?;
-    let found = [
-        find_unique(directory, &names, "training images", |n| is_train(n) && is_images(n))?,
-        find_unique(directory, &names, "training labels", |n| is_train(n) && is_labels(n))?,
-        find_unique(directory, &names, "test images", |n| is_test(n) && is_images(n))?,
-        find_unique(directory, &names, "test labels", |n| is_test(n) && is_labels(n))?,
-    ];
-    let [train_images, train_labels, test_images, test_labels] = match found {
-        [None, None, None, None] => return Ok(None),
-        found => found,
+    let (train, test) = (find_pair(directory, true)?, find_pair(directory, false)?);
+    if train.iter().chain(&test).all(Result::is_err) {
+        return Ok(None);
+    }
+    let ([images, labels], [test_images, test_labels]) = (train, test);
+    Ok(Some([[images?, labels?], [test_images?, test_labels?]]))
+}
+
+/// Finds the images and the labels of a split, each of which is an error if it is missing. They are recognized by parts
+/// of their names, so that the names of both MNIST and EMNIST work.
+fn find_pair(directory: &Path, is_train: bool) -> Result<[Result<PathBuf, DataError>; 2], DataError> {
+    let (split, prefix) = if is_train { ("training", "train") } else { ("test", "t10k") };
+    let mut names = file_names(directory)?;
+    names.retain(|name| {
+        name.contains("train") == is_train && (name.contains(prefix) || name.contains("test"))
+    });
+    let find = |(kind, dimensions): IdxKind| {
+        let mut found =
+            names.iter().filter(|name| name.contains(kind) && name.contains(&format!("idx{dimensions}")));
+        let Some(first) = found.next() else {
+            let usual = format!("{prefix}-{kind}-idx{dimensions}-ubyte");
+            return Ok(Err(DataError::missing(&format!("{usual} or {usual}.gz"), directory)));
+        };
+        // If a file is also there with `.gz`, the uncompressed one comes first.
+        found.find(|name| name.strip_suffix(".gz") != Some(first)).map_or(
+            Ok(Ok(directory.join(first))),
+            |second| {
+                let (role, first, second) = (format!("{split} {kind}"), first.clone(), second.clone());
+                Err(DataError::Ambiguous { role, first, second, folder: directory.to_owned() })
+            },
+        )
     };
-    let need = |found: Option<PathBuf>, sought| found.ok_or_else(|| DataError::missing(sought, directory));
-    Ok(Some(IdxFiles {
-        train: SplitFiles {
-            images: need(train_images, "train-images-idx3-ubyte or train-images-idx3-ubyte.gz")?,
-            labels: need(train_labels, "train-labels-idx1-ubyte or train-labels-idx1-ubyte.gz")?,
-        },
-        test: SplitFiles {
-            images: need(test_images, "t10k-images-idx3-ubyte or t10k-images-idx3-ubyte.gz")?,
-            labels: need(test_labels, "t10k-labels-idx1-ubyte or t10k-labels-idx1-ubyte.gz")?,
-        },
-    }))
-}
-
-fn is_train(name: &str) -> bool {
-    name.contains("train")
-}
-
-fn is_test(name: &str) -> bool {
-    !is_train(name) && (name.contains("t10k") || name.contains("test"))
-}
-
-fn is_images(name: &str) -> bool {
-    name.contains("images") && name.contains("idx3")
-}
-
-fn is_labels(name: &str) -> bool {
-    name.contains("labels") && name.contains("idx1")
+    Ok([find(IMAGES)?, find(LABELS)?])
 }
 
 /// The sorted names of the files in a directory.
@@ -117,38 +81,14 @@ pub(super) fn file_names(directory: &Path) -> Result<Vec<String>, DataError> {
     Ok(names)
 }
 
-/// Finds the only file whose name matches `fits`. If a file exists both with and without `.gz`, the
-/// uncompressed one is used.
-fn find_unique(
-    directory: &Path,
-    names: &[String],
-    role: &'static str,
-    fits: impl Fn(&str) -> bool,
-) -> Result<Option<PathBuf>, DataError> {
-    let mut found: Option<&String> = None;
-    for name in names.iter().filter(|name| fits(name)) {
-        match found {
-            None => found = Some(name),
-            // In sorted order the plain name comes right before the compressed one.
-            Some(first) if name.strip_suffix(".gz") == Some(first) => {}
-            Some(first) => {
-                let (first, second) = (first.clone(), name.clone());
-                return Err(DataError::Ambiguous { role, first, second, folder: directory.to_owned() });
-            }
-        }
-    }
-    Ok(found.map(|name| directory.join(name)))
-}
-
 /// Loads the training and test examples from their IDX files.
-pub(super) fn load(files: &IdxFiles, directory: &Path) -> Result<Data, DataError> {
-    let train = load_pair(&files.train)?;
-    let test = load_pair(&files.test)?;
+pub(super) fn load([train_files, test_files]: &IdxFiles, directory: &Path) -> Result<Data, DataError> {
+    let (train, test) = (load_pair(train_files)?, load_pair(test_files)?);
     if train.feature_count != test.feature_count {
         return Err(DataError::FeatureCount {
-            file: files.test.images.clone(),
+            file: test_files[0].clone(),
             found: test.feature_count,
-            train_file: files.train.images.clone(),
+            train_file: train_files[0].clone(),
             expected: train.feature_count,
         });
     }
@@ -163,12 +103,8 @@ pub(super) fn load(files: &IdxFiles, directory: &Path) -> Result<Data, DataError
 /// Loads the test examples from a directory, which need not contain training examples. Returns `None` if a
 /// test file is missing.
 pub(super) fn load_test(directory: &Path, classes: usize) -> Result<Option<Dataset>, DataError> {
-    let names = file_names(directory)?;
-    let images = find_unique(directory, &names, "test images", |name| is_test(name) && is_images(name))?;
-    let labels = find_unique(directory, &names, "test labels", |name| is_test(name) && is_labels(name))?;
-    let (Some(images), Some(labels)) = (images, labels) else { return Ok(None) };
-    let pair = SplitFiles { images, labels };
-    load_pair(&pair)?.with_classes(classes, &pair.labels).map(Some)
+    let [Ok(images), Ok(labels)] = find_pair(directory, false)? else { return Ok(None) };
+    load_pair(&[images, labels.clone()])?.with_classes(classes, &labels).map(Some)
 }
 
 impl Data {
@@ -216,15 +152,21 @@ impl Dataset {
     }
 }
 
-fn load_pair(pair: &SplitFiles) -> Result<Dataset, DataError> {
-    // Read the labels first. They are small, so an invalid label file is detected before the images are read.
-    let labels = parse(&pair.labels, FileSource::open(&pair.labels)?, IdxKind::Labels)?;
-    let images = parse(&pair.images, FileSource::open(&pair.images)?, IdxKind::Images)?;
+fn load_pair([images_file, labels_file]: &[PathBuf; 2]) -> Result<Dataset, DataError> {
+    let read = |file: &Path, kind| match built_in::content(file) {
+        Some(content) => parse(file, content, content.len() as u64, kind),
+        None => {
+            let opened = SharedFile::open(file).map_err(|source| read_error(file, source))?;
+            parse(file, BufReader::with_capacity(1 << 16, opened.clone()), opened.bytes, kind)
+        }
+    };
+    // The labels are small, so an invalid file of them is detected before the images are read.
+    let (labels, images) = (read(labels_file, LABELS)?, read(images_file, IMAGES)?);
     if images.examples != labels.examples {
         return Err(DataError::Counts {
-            images_file: pair.images.clone(),
+            images_file: images_file.clone(),
             images: images.examples,
-            labels_file: pair.labels.clone(),
+            labels_file: labels_file.clone(),
             labels: labels.examples,
         });
     }
@@ -244,25 +186,28 @@ struct IdxContent {
     bytes: Vec<u8>,
 }
 
-/// Reads a whole file. The header must account for every byte of it.
-fn parse(file: &Path, mut source: FileSource<'_>, kind: IdxKind) -> Result<IdxContent, DataError> {
+/// Reads a whole file of `length` bytes, which may be compressed with gzip. The header must account for all its contents.
+fn parse(file: &Path, mut reader: impl BufRead, length: u64, kind: IdxKind) -> Result<IdxContent, DataError> {
+    let is_gzip = reader.fill_buf().map_err(|source| read_error(file, source))?.starts_with(&GZIP_MAGIC);
+    let mut reader: Box<dyn Read> =
+        if is_gzip { Box::new(MultiGzDecoder::new(reader)) } else { Box::new(reader) };
     let owned = || file.to_owned();
-    let header_len = 4 + 4 * kind.dimensions() as u64;
-    let mut header = Vec::new();
-    source.read_up_to(header_len, &mut header)?;
+    let mut read_up_to = |count: u64| {
+        // The file's length caps the allocation, whatever its header claims.
+        let length_max = length.saturating_mul(if is_gzip { COMPRESSION_RATIO_MAX } else { 1 });
+        let mut bytes = Vec::with_capacity(count.min(length_max) as usize);
+        (&mut reader).take(count).read_to_end(&mut bytes).map(|_| bytes).map_err(|source| match is_gzip {
+            true => DataError::Gzip { file: owned(), source },
+            false => read_error(file, source),
+        })
+    };
+    // The magic number has the type code of unsigned bytes, and the number of dimensions.
+    let (header_len, expected) = (4 + 4 * u64::from(kind.1), 0x0800 | kind.1);
+    let header = read_up_to(header_len)?;
     let mut words = header.as_chunks().0.iter().copied().map(u32::from_be_bytes);
     let truncated = |found: u64, expected| DataError::Truncated { file: owned(), found, expected };
-
-    // A file without a complete magic number is truncated. A file with a different magic number is of the
-    // wrong kind.
-    let magic = words.next().ok_or_else(|| truncated(header.len() as u64, header_len))?;
-    if magic != kind.magic() {
-        return Err(DataError::Magic {
-            file: owned(),
-            kind: kind.name(),
-            found: magic,
-            expected: kind.magic(),
-        });
+    if let Some(found) = words.next().filter(|&found| found != expected) {
+        return Err(DataError::Magic { file: owned(), kind: kind.0, found, expected });
     }
     if (header.len() as u64) < header_len {
         return Err(truncated(header.len() as u64, header_len));
@@ -280,16 +225,12 @@ fn parse(file: &Path, mut source: FileSource<'_>, kind: IdxKind) -> Result<IdxCo
     if payload > BYTES_MAX {
         return Err(DataError::TooLarge { file: owned() });
     }
-
-    let mut bytes = Vec::new();
-    source.read_up_to(payload, &mut bytes)?;
+    let bytes = read_up_to(payload)?;
     if (bytes.len() as u64) < payload {
         return Err(truncated(header_len + bytes.len() as u64, header_len + payload));
     }
     // Reading to the end also makes gzip compare its checksum.
-    let mut rest = Vec::new();
-    source.read_up_to(1, &mut rest)?;
-    if !rest.is_empty() {
+    if !read_up_to(1)?.is_empty() {
         return Err(DataError::Trailing { file: owned(), expected: header_len + payload });
     }
     Ok(IdxContent { examples, features, bytes })

@@ -81,10 +81,23 @@ impl FileLayout {
         Ok(named.max_by_key(rank).unwrap_or_else(|| Self::of_shape(start)))
     }
 
+    /// Gives a Parquet part the columns of the first one, as pandas does. Those that it lacks are empty, and any others
+    /// are hidden.
+    pub(super) fn conform(&mut self, columns: &[&str]) {
+        let (own, wanted) = (NameIndex::new(&self.names), NameIndex::new(columns));
+        for (name, origin) in self.names.iter().zip(&mut self.origins) {
+            if wanted.find(name).is_none() {
+                *origin = Origin::Later;
+            }
+        }
+        let missing = columns.iter().filter(|column| own.find(column).is_none());
+        self.names.extend(missing.map(|&column| column.to_owned()));
+    }
+
     /// Removes the names of what pandas does not count as columns, except those that are `wanted`.
     pub(super) fn without_hidden(mut self, wanted: impl Fn(&str, Origin) -> bool) -> Self {
         for (name, &origin) in self.names.iter_mut().zip(&self.origins) {
-            if matches!(origin, Origin::Index | Origin::Ancestor) && !wanted(name, origin) {
+            if matches!(origin, Origin::Index | Origin::Ancestor | Origin::Later) && !wanted(name, origin) {
                 name.clear();
             }
         }

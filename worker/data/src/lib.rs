@@ -41,7 +41,6 @@ mod records;
 mod rows;
 mod scaling;
 mod site;
-mod source;
 mod split;
 mod stream;
 mod table;

@@ -64,15 +64,10 @@ impl Groups {
         for &group in &of_example {
             present[group as usize] = true;
         }
-        let mut next = 0;
-        let renumbered: Vec<u32> = present
+        let counts = present
             .iter()
-            .map(|&present| {
-                let number = next;
-                next += u32::from(present);
-                number
-            })
-            .collect();
+            .scan(0, |next, &present| Some(std::mem::replace(next, *next + u32::from(present))));
+        let renumbered = Vec::from_iter(counts);
         let names = self.names.iter().zip(&present).filter(|&(_, &present)| present);
         Self {
             column: self.column.clone(),

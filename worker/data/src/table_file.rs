@@ -47,6 +47,8 @@ pub struct TableFile {
     path: PathBuf,
     /// The number of directories between the path that the user has given and the file.
     pub(super) depth: usize,
+    /// Whether an earlier part of the dataset has decided which columns there are.
+    pub(super) is_later_part: bool,
     pub(super) rules: ReadRules,
 }
 
@@ -59,7 +61,7 @@ impl TableFile {
     /// A file of the dataset at `root`, which may be the file itself.
     pub(super) fn below(root: &Path, path: PathBuf, rules: ReadRules) -> Self {
         let depth = path.strip_prefix(root).map_or(0, |name| name.components().skip(1).count());
-        Self { path, depth, rules }
+        Self { path, depth, is_later_part: false, rules }
     }
 
     /// The directories such as `day=3` between the path that the user has given and the file.

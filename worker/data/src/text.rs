@@ -10,7 +10,6 @@ use flate2::read::MultiGzDecoder;
 use unicode_normalization::{UnicodeNormalization, is_nfc};
 
 use super::pipe::SharedFile;
-use super::source::GZIP_MAGIC;
 use super::{DataError, foreign};
 
 /// The number of bytes at the start of a file that are buffered for inspection before the rest is read.
@@ -18,6 +17,8 @@ pub(super) const LOOKAHEAD_BYTES: u64 = 1 << 20;
 /// The size at which the lookahead buffer stops growing for long headers.
 const LOOKAHEAD_BYTES_MAX: u64 = 1 << 26;
 
+/// The first bytes of a gzip file.
+pub(super) const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 /// The number of bytes by which other formats are recognized.
 const SIGNATURE_BYTES: u64 = 1 << 12;
 

@@ -86,7 +86,9 @@ impl<'a> TrainingFiles<'a> {
         let number = self.starts.partition_point(|&start| start <= row) - 1;
         let (file, start) = (&self.files[number], self.starts[number]);
         let path = if file.name.is_empty() { self.path.clone() } else { self.path.join(&file.name) };
-        let path = TableFile::below(&self.path, path, ReadRules::of(self.plan));
+        let mut path = TableFile::below(&self.path, path, ReadRules::of(self.plan));
+        // The plan has the columns of the first part, which the index omits if it has no rows.
+        path.is_later_part = !file.name.is_empty();
         let known = self.formats[number].get().cloned();
         let format =
             known.clone().map_or_else(|| FileFormat::detect(&path, self.plan, &self.encoders, None), Ok)?;

@@ -28,24 +28,23 @@ fn gzip(bytes: &[u8]) -> Vec<u8> {
 }
 
 fn parse_bytes(bytes: &[u8], kind: IdxKind) -> Result<IdxContent, DataError> {
-    let name = Path::new("some-file");
-    parse(name, FileSource::new(name, bytes, bytes.len() as u64)?, kind)
+    parse(Path::new("some-file"), bytes, bytes.len() as u64, kind)
 }
 
 fn error(bytes: &[u8]) -> String {
-    parse_bytes(bytes, IdxKind::Images).unwrap_err().to_string()
+    parse_bytes(bytes, IMAGES).unwrap_err().to_string()
 }
 
 #[test]
 fn valid_file_is_read_with_or_without_gzip() {
     let expected = IdxContent { examples: 3, features: 4, bytes: (1..=12).collect() };
-    assert_eq!(parse_bytes(&images(), IdxKind::Images).unwrap(), expected);
-    assert_eq!(parse_bytes(&gzip(&images()), IdxKind::Images).unwrap(), expected);
+    assert_eq!(parse_bytes(&images(), IMAGES).unwrap(), expected);
+    assert_eq!(parse_bytes(&gzip(&images()), IMAGES).unwrap(), expected);
     let expected = IdxContent { examples: 3, features: 1, bytes: vec![0, 2, 1] };
-    assert_eq!(parse_bytes(&labels(), IdxKind::Labels).unwrap(), expected);
+    assert_eq!(parse_bytes(&labels(), LABELS).unwrap(), expected);
     // Two gzip members make one file.
     let two = [gzip(&labels()[..5]), gzip(&labels()[5..])].concat();
-    assert_eq!(parse_bytes(&two, IdxKind::Labels).unwrap(), expected);
+    assert_eq!(parse_bytes(&two, LABELS).unwrap(), expected);
 }
 
 #[test]
@@ -87,7 +86,7 @@ fn gzip_corruption_is_detected() {
 proptest! {
     #[test]
     fn arbitrary_bytes_are_rejected_or_fully_parsed(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
-        for kind in [IdxKind::Images, IdxKind::Labels] {
+        for kind in [IMAGES, LABELS] {
             if let Ok(content) = parse_bytes(&bytes, kind) {
                 prop_assert_eq!(content.bytes.len() as u64, content.examples * content.features);
             }
@@ -103,7 +102,7 @@ proptest! {
         plain[place] = byte;
         let mut bytes = if compressed { gzip(&plain) } else { plain.clone() };
         bytes.truncate(cut.max(1) + bytes.len().saturating_sub(20));
-        if let Ok(content) = parse_bytes(&bytes, IdxKind::Images) {
+        if let Ok(content) = parse_bytes(&bytes, IMAGES) {
             let expected = if compressed { &plain } else { &bytes };
             prop_assert_eq!(&content.bytes, &expected[16..]);
             prop_assert_eq!(content.examples * content.features, content.bytes.len() as u64);
@@ -115,7 +114,7 @@ proptest! {
         let mut bytes = gzip(&images());
         let place = place % bytes.len();
         bytes[place] = byte;
-        let _ = parse_bytes(&bytes, IdxKind::Images);
+        let _ = parse_bytes(&bytes, IMAGES);
     }
 }
 

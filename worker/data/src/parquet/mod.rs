@@ -31,6 +31,8 @@ pub(super) enum Origin {
     Index,
     /// A directory at or above the path that the user has given. The same applies to it.
     Ancestor,
+    /// A column that the first part of the dataset lacks. The same applies to it.
+    Later,
 }
 
 /// Whether a file begins like Parquet. The byte after the magic number tells it from a CSV column named PAR1.

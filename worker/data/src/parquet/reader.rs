@@ -77,8 +77,11 @@ impl ParquetRecords {
         self.columns.iter().map(|(name, origin, ..)| (name.clone(), *origin)).collect()
     }
 
-    /// Has a column read. The cells of the others are empty. This must precede the first read.
+    /// Has a column read. The cells of the others are empty. A column beyond the last one is added, and is empty too. This
+    /// must precede the first read.
     pub(crate) fn request(&mut self, column: usize) {
+        let absent = || (String::new(), Origin::Column, Source::Constant(String::new()), false);
+        self.columns.resize_with(self.columns.len().max(column + 1), absent);
         self.columns[column].3 = true;
     }
 

@@ -127,6 +127,23 @@ fn random_tables_give_the_same_examples_in_each_form() {
 }
 
 #[test]
+fn later_parts_have_the_columns_of_the_first() {
+    let (directory, mut rng) = (tempfile::tempdir().unwrap(), Rng::new(0, RngPurpose::Partition));
+    let path = |name: &str| directory.path().join(name);
+    // The multiples of 7 have no price.
+    let numbers = Vec::from_iter((1..200).chain((100..300).map(|n| 7 * n)));
+    let mut later = table(&numbers[199..]).0;
+    later[2].0 = "discount";
+    later.reverse();
+    write(&path("parts/0.parquet"), &table(&numbers[..199]).0, &mut rng);
+    write(&path("parts/1.parquet"), &later, &mut rng);
+    std::fs::write(path("a.csv"), table(&numbers).1).unwrap();
+    assert!((1..3).all(|parts| examples(&path("parts"), parts) == examples(&path("a.csv"), parts)));
+    let files = TextFiles::require(&path("parts"), None, Default::default()).unwrap();
+    assert_eq!(files.later_columns(), ["discount".into()].into());
+}
+
+#[test]
 fn the_fields_of_a_struct_are_columns_and_lists_are_rejected() {
     let directory = tempfile::tempdir().unwrap();
     let path = TableFile::new(&directory.path().join("month=01/a.parquet"));
