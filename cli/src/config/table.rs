@@ -1,6 +1,5 @@
 //! Finds the label and the columns that the flags select in a new run's text files, and reports their problems.
 
-use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::path::Path;
 
@@ -100,16 +99,12 @@ impl Table {
         }
     }
 
-    /// Infers the types of the columns. A sample begins with the largest file, because parts may be almost empty.
+    /// Infers the types of the columns.
     ///
     /// # Errors
     /// If a row is malformed, or a flag names a column that is missing.
     pub(super) fn infer(&self, plan: &Plan, extent: Extent) -> Outcome<Inference> {
-        let mut files = self.files.train.clone();
-        if extent == Extent::Sample {
-            files.sort_by_cached_key(|file| Reverse(file.metadata().map_or(0, |found| found.len())));
-        }
-        let inferred = data::infer_parts(plan, &files, extent);
+        let inferred = data::infer_parts(plan, &self.files.train, extent);
         inferred.inspect(|found| found.columns.iter().for_each(note_if_ambiguous_date)).or_else(|error| {
             match self.check() {
                 Ok(()) => Err(error).or_exit(Exit::Input),
@@ -224,8 +219,8 @@ fn note_if_ambiguous_date(InferredColumn { name, first_text, .. }: &InferredColu
     if has_slashes && matches!(Vec::from_iter(parts)[..], [Some(1..=31), Some(1..=31), Some(1000..), ..]) {
         let word = shell::word(name);
         remark_once(&format!(
-            "note: the dates in column {word} may begin with the day or with the month, so they are read as text, which \
-             other files must spell alike; write them as 2024-03-13, or pass `--drop-column {word}`"
+            "note: a date such as 03/04/2024 may begin with the day or with the month, so column {word} is read as text, \
+             which other files must spell alike; write dates as 2024-03-13, or pass `--drop-column {word}`"
         ));
     }
 }

@@ -109,9 +109,13 @@ fn detect_table(
     let first = role.expected.and_then(|expected| expected.features.first()).filter(|_| !role.has_labels);
     let (sought, known) = (first.map_or(columns.label, String::as_str), &columns.schema.columns);
     let features = role.expected.map_or(&[][..], |expected| expected.features);
-    let needed = features.iter().map(String::as_str).chain([columns.label]).chain(columns.group);
-    let named =
-        needed.clone().chain(columns.schema.dropped.iter().map(String::as_str)).chain(columns.carried);
+    let needed = features
+        .iter()
+        .map(String::as_str)
+        .chain([columns.label])
+        .chain(columns.group)
+        .chain(columns.carried);
+    let named = needed.clone().chain(columns.schema.dropped.iter().map(String::as_str));
     let mut layout = FileLayout::read(file, Some(sought))?;
     if layout.is_parquet && file.is_later_part && !features.is_empty() && !file.rules.is_legacy {
         layout.conform(&Vec::from_iter(needed));

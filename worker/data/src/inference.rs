@@ -117,19 +117,27 @@ pub(super) fn infer(
     columns: ColumnOptions<'_>,
     extent: Extent,
 ) -> Result<Inference, DataError> {
-    let (mut features, mut statistics) = (Vec::new(), Vec::<ColumnStatistics>::new());
     let (mut labels, mut rows, mut cells, mut is_whole) = (HashSet::new(), 0, 0, true);
     let origin = files.first().map(|file| file.display().to_string()).unwrap_or_default();
+    let read = |file, features: &[String]| {
+        let expected =
+            ExpectedSchema { features, origin: &origin, ..ExpectedSchema::from_schema(columns.schema) };
+        TableFormat::read(
+            file,
+            columns,
+            FileRole { has_owners: true, has_labels: true, expected: Some(expected) },
+        )
+    };
+    let first = files.iter().find_map(|file| read(file, &[]).transpose()).transpose()?;
+    let (features, mut files) =
+        (first.map(|format| format.features).unwrap_or_default(), Vec::from_iter(files));
+    let mut statistics = Vec::from_iter(features.iter().map(|_| ColumnStatistics::default()));
+    if extent == Extent::Sample {
+        // Parts may be almost empty, so a sample begins with the largest.
+        files.sort_by_cached_key(|file| Reverse(file.metadata().map_or(0, |found| found.len())));
+    }
     'files: for file in files {
-        let expected = ExpectedSchema {
-            features: &features,
-            origin: &origin,
-            ..ExpectedSchema::from_schema(columns.schema)
-        };
-        let role = FileRole { has_owners: true, has_labels: true, expected: Some(expected) };
-        let Some(mut format) = TableFormat::read(file, columns, role)? else { continue };
-        features = format.features;
-        statistics.resize_with(features.len(), ColumnStatistics::default);
+        let Some(mut format) = read(file, &features)? else { continue };
         let (mut reader, mut numbers) =
             (RowReader::at_start(format.rows)?, NumberParser::new(DecimalSeparator::Point));
         if let (Records::Parquet(stored, _), Extent::Sample) = (&mut reader.records, extent) {

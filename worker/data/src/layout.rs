@@ -2,7 +2,9 @@
 //! and LIBSVM files starts here.
 
 use std::cmp::Reverse;
+use std::path::{Path, PathBuf};
 
+use memchr::memmem;
 use windlass_common::plan::DecimalSeparator;
 
 use super::names::NameIndex;
@@ -14,7 +16,7 @@ use super::record_reader::Separator::{self, Byte, Colons, Whitespace};
 use super::record_reader::{SPARK_ESCAPES, USUAL_ESCAPES, has_spark_escapes, records_in};
 use super::records::Records;
 use super::text::{TextStart, decode, read_error};
-use super::{DataError, TableFile};
+use super::{DataError, TableFile, idx};
 
 /// Separators in order of priority. The later ones also occur within cells, such as lists of genres.
 const SEPARATORS: [Separator; 5] = [Byte(b'\t'), Colons, Byte(b';'), Byte(b','), Byte(b'|')];
@@ -22,6 +24,8 @@ const SEPARATORS: [Separator; 5] = [Byte(b'\t'), Colons, Byte(b';'), Byte(b','),
 const PREAMBLE_ROWS_MAX: usize = 50;
 /// The number of rows below a possible header that show which columns are numeric.
 const SAMPLE_ROWS: usize = 20;
+/// The number of parts of a directory that may show that Spark has written it.
+const SAMPLE_PARTS: usize = 16;
 
 /// The kinds of text file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,7 +82,12 @@ impl FileLayout {
         let named =
             SEPARATORS.into_iter().filter_map(|separator| Self::with_column(start, separator, expected?));
         let rank = |layout: &Self| (layout.named_columns(), layout.separator == Byte(b','));
-        Ok(named.max_by_key(rank).unwrap_or_else(|| Self::of_shape(start)))
+        let mut layout = named.max_by_key(rank).unwrap_or_else(|| Self::of_shape(start));
+        let is_in_doubt = layout.escapes == USUAL_ESCAPES && memmem::find(start, br"\\").is_some();
+        if is_in_doubt && !path.rules.has_escapes_by_part && has_spark_sibling(path, layout.separator) {
+            layout.escapes = SPARK_ESCAPES;
+        }
+        Ok(layout)
     }
 
     /// Gives a Parquet part the columns of the first one, as pandas does. Those that it lacks are empty, and any others
@@ -269,6 +278,21 @@ impl Shape {
             |row: &Record| row.len() == cells && sorted_cells(row).len() >= cells.min(2) && !is_comment(row);
         Self { separator, cells, first: rows.iter().position(is_full).unwrap_or(0), rows }
     }
+}
+
+/// Whether a file is named like a part from Spark, and one of the first parts in its directory has Spark's escapes.
+fn has_spark_sibling(path: &Path, separator: Separator) -> bool {
+    let is_part = |name: &str| name.starts_with("part-");
+    let has_escapes = |part: PathBuf| {
+        let start = SharedFile::open(&part).ok().and_then(|file| TextStart::read(&part, &file).ok());
+        start.is_some_and(|start| has_spark_escapes(&start.text, separator.byte()))
+    };
+    let names = || idx::file_names(&path.with_file_name(".")).unwrap_or_default().into_iter();
+    path.file_name().is_some_and(|name| is_part(&name.to_string_lossy()))
+        && names()
+            .filter(|name| is_part(name))
+            .take(SAMPLE_PARTS)
+            .any(|name| has_escapes(path.with_file_name(name)))
 }
 
 fn rows_from(start: &[u8], separator: Separator, first: usize) -> impl Iterator<Item = Record> {

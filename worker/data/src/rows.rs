@@ -77,6 +77,11 @@ impl RowFormat {
         }))
     }
 
+    /// The name of a column. A position counts in the first part, so later parts must look for this name.
+    pub(super) fn name_of(&self, column: Option<usize>) -> Option<String> {
+        column.map(|column| self.layout.names[column].clone())
+    }
+
     /// Returns false for a comment or a blank row. If no labels are read, a row with an empty cell for each column is
     /// an example too, whose features are all missing.
     fn is_example(&self, row: &Record, line: u64) -> Result<bool, DataError> {

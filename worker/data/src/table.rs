@@ -130,6 +130,7 @@ impl CsvTable {
     /// Reads all files, whose columns are matched to those of the first.
     fn open(files: &[TableFile], columns: ColumnOptions<'_>, role: FileRole<'_>) -> Result<Self, DataError> {
         let (mut whole, origin) = (None::<Self>, files[0].display().to_string());
+        let mut carried = columns.carried.map(str::to_owned);
         for file in files {
             let expected = whole.as_ref().map(|whole| {
                 let first = role.expected.unwrap_or(ExpectedSchema {
@@ -143,7 +144,9 @@ impl CsvTable {
                 }
             });
             let role = FileRole { expected: expected.or(role.expected), ..role };
-            let Some(format) = TableFormat::read(file, columns, role)? else { continue };
+            let of_part = ColumnOptions { carried: carried.as_deref(), ..columns };
+            let Some(format) = TableFormat::read(file, of_part, role)? else { continue };
+            carried = format.rows.name_of(format.carried);
             let part = Self::read(&format, columns, role, files.len() == 1)?;
             match &mut whole {
                 Some(whole) => whole.append(part)?,

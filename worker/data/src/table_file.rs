@@ -16,12 +16,18 @@ pub struct ReadRules {
     pub(super) is_legacy: bool,
     /// Whether the plan itself is that old, so that its data may be a Delta table.
     pub(super) is_legacy_plan: bool,
+    /// Whether the plan is older than format 19, so that each part has to show by itself that Spark has written it.
+    pub(super) has_escapes_by_part: bool,
 }
 
 impl ReadRules {
     /// The rules of a run.
     pub fn of(plan: &Plan) -> Self {
-        Self { is_legacy: plan.has_legacy_tables(), is_legacy_plan: plan.format < 18 }
+        Self {
+            is_legacy: plan.has_legacy_tables(),
+            is_legacy_plan: plan.format < 18,
+            has_escapes_by_part: plan.format < 19,
+        }
     }
 
     /// The spelling by which a model knows a category, an id or a class.

@@ -108,9 +108,10 @@ impl SavedModel for Recommender {
             if files.len() == 1 { Some(first.or_exit(Exit::Input)?) } else { first.ok() },
             remark,
         );
+        let mut carried = id_column.map(str::to_owned);
         for is_valid in [false, true] {
             let read = for_each_part(&files, &columns, false, |reader| {
-                id_column.iter().try_for_each(|column| reader.carry(column))?;
+                carried = carried.as_deref().map(|column| reader.carry(column)).transpose()?;
                 while let Some(row) = reader.next_row()? {
                     if is_valid {
                         let (user, item) = (&row.user.into_owned(), &row.item.into_owned());

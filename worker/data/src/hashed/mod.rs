@@ -77,9 +77,9 @@ impl ExampleSource {
             }
             count += 1;
         };
-        let (files, carried) = match self {
+        let (files, mut carried) = match self {
             Self::Labeled(files) => (&files[..], None),
-            Self::Unlabeled(files, carried) => (&files[..], Some(carried.as_deref())),
+            Self::Unlabeled(files, carried) => (&files[..], Some(carried.clone())),
             Self::HeldOut(path, split) => {
                 let files = TrainingFiles::new(plan, path);
                 let mut cursor = files.cursor(Vec::new());
@@ -101,7 +101,9 @@ impl ExampleSource {
         };
         let encoders = Encoders::new(plan);
         for file in files {
-            let mut reader = ExampleReader::at_start(FileFormat::detect(file, plan, &encoders, carried)?)?;
+            let format = FileFormat::detect(file, plan, &encoders, carried.as_ref().map(Option::as_deref))?;
+            carried = carried.map(|flag| format.rows.name_of(format.carried).or(flag));
+            let mut reader = ExampleReader::at_start(format)?;
             while reader.rows.advance()? {
                 make_room(&mut batch, &mut cells);
                 cells.extend(reader.format.carried.map(|column| reader.rows.cell(column)));

@@ -13,7 +13,7 @@ use windlass_models::SparseBatch;
 use crate::hashed::{TrainingExamples, TrainingFiles, indexed_copy, part_size, scan};
 use crate::layout::FileLayout;
 use crate::ratings::Ratings;
-use crate::{TableFile, TextFiles, load_for_plan};
+use crate::{Extent, TableFile, TextFiles, infer_parts, load_for_plan, load_unlabeled_with_ids};
 
 const RELEASED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/released/50f06f93/tables");
 
@@ -131,7 +131,7 @@ fn later_parts_have_the_columns_of_the_first() {
     let (directory, mut rng) = (tempfile::tempdir().unwrap(), Rng::new(0, RngPurpose::Partition));
     let path = |name: &str| directory.path().join(name);
     // The multiples of 7 have no price.
-    let numbers = Vec::from_iter((1..200).chain((100..300).map(|n| 7 * n)));
+    let numbers = Vec::from_iter((1..200).chain((100..600).map(|n| 7 * n)));
     let mut later = table(&numbers[199..]).0;
     later[2].0 = "discount";
     later.reverse();
@@ -141,6 +141,15 @@ fn later_parts_have_the_columns_of_the_first() {
     assert!((1..3).all(|parts| examples(&path("parts"), parts) == examples(&path("a.csv"), parts)));
     let files = TextFiles::require(&path("parts"), None, Default::default()).unwrap();
     assert_eq!(files.later_columns(), ["discount".into()].into());
+    // The later part is the larger one, with which a sample begins.
+    let mut plan = Plan { format: FORMAT, ..released_plan() };
+    plan.data.schema = Default::default();
+    let inferred = infer_parts(&plan, &files.train, Extent::Sample).unwrap().columns;
+    assert!(inferred.iter().map(|column| &column.name).eq("user item price tax day at new".split(' ')));
+    let schema = &mut plan.data.schema;
+    (schema.features, schema.classes) = (vec!["tax".into()], vec!["0".into()]);
+    let (_, ids) = load_unlabeled_with_ids(&plan, &path("parts"), Some("1")).unwrap();
+    assert_eq!(ids, Vec::from_iter(numbers.iter().map(i32::to_string)));
 }
 
 #[test]

@@ -70,17 +70,19 @@ impl<'a> RatingReader<'a> {
         self.positions.describe()
     }
 
-    /// Makes each row carry its cell of the column with this name or position.
+    /// Makes each row carry its cell of the column with this name or position. Returns what selects the same column in a
+    /// later part.
     ///
     /// # Errors
     /// If there is no such column.
-    pub fn carry(&mut self, flag: &str) -> Result<(), DataError> {
+    pub fn carry(&mut self, flag: &str) -> Result<String, DataError> {
         let name = |(position, field): (usize, &String)| {
             if self.has_header() { field.clone() } else { format!("column {}", position + 1) }
         };
         let names = Vec::from_iter(self.positions.fields.iter().enumerate().map(name));
-        self.rows.carry(*self.carried.insert(find_carried(self.file, &names, flag)?));
-        Ok(())
+        let column = *self.carried.insert(find_carried(self.file, &names, flag)?);
+        self.rows.carry(column);
+        Ok(if self.has_header() { names[column].clone() } else { flag.to_owned() })
     }
 
     /// The current row's cell of the column that is carried along.

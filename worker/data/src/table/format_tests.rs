@@ -251,6 +251,15 @@ fn spark_quotes_are_read_and_other_backslashes_stay() {
 }
 
 #[test]
+fn a_part_from_spark_has_the_escapes_of_the_other_parts() {
+    let directory = tempfile::tempdir().unwrap();
+    for (name, other) in [("part-0.csv", "z"), ("part-1.csv", r#""z\"""#)] {
+        std::fs::write(directory.path().join(name), format!("a,label\n1,\"a\\\\b,\"\n2,{other}\n")).unwrap();
+    }
+    assert_eq!(crate::load(directory.path()).unwrap().names.classes, [r"a\b,", "z", "z\""]);
+}
+
+#[test]
 fn a_quoted_cell_may_contain_anything_but_a_stray_quote_may_not() {
     for cell in ["a,b,c,d,e\nf,g,h,i", "ends with a break\n", "\"\"a\"\",b,c,d\n\"\"e\"\""] {
         let data = load_bytes(plain_csv().replace("setosa", &format!("\"{cell}\""))).unwrap();
