@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use multiversion::multiversion;
+
 use crate::error::Error;
 use crate::wide::{self, Wide};
 
@@ -106,12 +108,14 @@ pub(crate) fn encode(words: &mut [Word], elements: &[f32], weight: f64) {
     words[elements.len()..].fill(Word::default());
 }
 
+#[multiversion(targets("x86_64+avx2"))]
 fn add(words: &mut [Word], terms: &[Word]) {
     for (word, term) in words.iter_mut().zip(terms) {
         *word = u64::from_le_bytes(*word).wrapping_add(u64::from_le_bytes(*term)).to_le_bytes();
     }
 }
 
+#[multiversion(targets("x86_64+avx2"))]
 fn subtract(words: &mut [Word], terms: &[Word]) {
     for (word, term) in words.iter_mut().zip(terms) {
         *word = u64::from_le_bytes(*word).wrapping_sub(u64::from_le_bytes(*term)).to_le_bytes();

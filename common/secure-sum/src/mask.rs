@@ -1,20 +1,20 @@
 //! Expands secrets into the masks that hide an update.
 
-use chacha20::ChaCha20Rng;
-use chacha20::rand_core::Rng;
+use aes::Block;
+use aes::cipher::StreamCipherCore;
 
 use crate::error::Error;
 use crate::fixed_point::Word;
-use crate::secrets::{PublicKey, Purpose, Secret};
+use crate::secrets::{Keystream, PublicKey, Purpose, Secret};
 use crate::terms::Terms;
 
 /// A block stays in the L1 cache while all masks are applied to it.
 pub(crate) const BLOCK_WORDS: usize = 1024;
 
-/// A pseudorandom vector with a sign. It is a ChaCha20 keystream, which takes constant time on every CPU.
+/// A pseudorandom vector with a sign.
 pub(crate) struct Mask {
     /// Boxed, so that moving a mask leaves no copy of its key behind.
-    keystream: Box<ChaCha20Rng>,
+    keystream: Box<Keystream>,
     negative: bool,
 }
 
@@ -45,11 +45,13 @@ impl Mask {
 
 /// Adds the next blocks of each mask to `words`. Only the last block of a vector may be short.
 pub(crate) fn apply(terms: &Terms, masks: &mut [Mask], words: &mut [Word]) {
-    let mut buffer = [Word::default(); BLOCK_WORDS];
+    let mut buffer = [[Word::default(); 2]; BLOCK_WORDS / 2];
     for block in words.chunks_mut(BLOCK_WORDS) {
-        let buffer = &mut buffer[..block.len()];
+        let pairs = &mut buffer[..block.len().div_ceil(2)];
         for mask in &mut *masks {
-            mask.keystream.fill_bytes(buffer.as_flattened_mut());
+            mask.keystream
+                .write_keystream_blocks(Block::cast_slice_from_core_mut(bytemuck::cast_slice_mut(pairs)));
+            let buffer = &pairs.as_flattened()[..block.len()];
             if mask.negative {
                 terms.width.subtract(block, buffer);
             } else {

@@ -1,9 +1,13 @@
-//! Adapts the primitives of other crates: X25519, HKDF-SHA-256, Shamir sharing and ChaCha20-Poly1305.
+//! Adapts the primitives of other crates: X25519, HKDF-SHA-256, AES-256-CTR, Shamir sharing and ChaCha20-Poly1305.
 
 use std::fmt;
 
+use aes::Aes256Enc;
+use aes::cipher::KeyIvInit;
 use chacha20::ChaCha20Rng;
 use chacha20::rand_core::SeedableRng;
+use ctr::CtrCore;
+use ctr::flavors::Ctr64BE;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use ring::hkdf::{HKDF_SHA256, Salt};
 use ring::rand::{SecureRandom, SystemRandom};
@@ -14,6 +18,8 @@ use zeroize::{Zeroize, Zeroizing};
 use crate::error::Error;
 use crate::terms::Terms;
 
+/// AES-256 in counter mode. Without AES instructions, the library uses a bitsliced version that also takes constant time.
+pub(crate) type Keystream = CtrCore<Aes256Enc, Ctr64BE>;
 pub(crate) type PublicKey = [u8; 32];
 /// Two encrypted shares, followed by their authentication tag.
 pub(crate) type Sealed = [u8; 80];
@@ -42,9 +48,9 @@ impl Secret {
         Ok(secret)
     }
 
-    /// Returns the ChaCha20 keystream of this key, with a nonce of zero.
-    pub(crate) fn keystream(&self) -> ChaCha20Rng {
-        ChaCha20Rng::from_seed(*self.0)
+    /// Returns the keystream of this key, whose counter begins at zero.
+    pub(crate) fn keystream(&self) -> Keystream {
+        Keystream::new((&*self.0).into(), &Default::default())
     }
 
     pub(crate) fn public_key(&self) -> PublicKey {
@@ -70,7 +76,8 @@ impl Secret {
 
     /// Returns a share for each position in the roster. Any `threshold` of them determine the secret.
     pub(crate) fn split(&self, threshold: usize, holders: usize) -> Result<Vec<Self>, Error> {
-        let shares = Gf256::split_bytes(threshold, holders, &self.0[..], Self::random()?.keystream());
+        let shares =
+            Gf256::split_bytes(threshold, holders, &self.0[..], ChaCha20Rng::from_seed(*Self::random()?.0));
         let shares = Zeroizing::new(shares.expect("the terms bound both numbers"));
         // The first byte is the position plus one. The server knows it, so a holder cannot claim another.
         Ok(shares.iter().map(|share| Self::new(&share[1..])).collect())

@@ -2,8 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use rand_chacha::rand_core::{Rng, SeedableRng};
-
 use super::{Cohort, Kind, Outcome};
 use crate::fixed_point::Word;
 use crate::mask::{self, BLOCK_WORDS, Mask};
@@ -76,16 +74,13 @@ fn a_mask_depends_on_all_256_bits_of_its_seed() {
 
 #[test]
 fn a_mask_is_the_documented_keystream() {
-    // The key was derived with Python's `hashlib` and `hmac`.
-    let key = bytemuck::cast(
-        [0xb229_1139_2bab_01a8_a8e6_ee0f_12ad_b86c, 0xcad1_13fa_2caf_6589_b31f_ae7d_c74f_28c8]
-            .map(u128::to_be_bytes),
-    );
-    let mut keystream = [0; 8 * 1027];
-    rand_chacha::ChaCha20Rng::from_seed(key).fill_bytes(&mut keystream);
+    // Python's `hashlib` and `hmac` derived the key, and this is the SHA-256 of what `openssl enc -aes-256-ctr` made of
+    // zeros with that key, which is b22911392bab01a8a8e6ee0f12adb86ccad113fa2caf6589b31fae7dc74f28c8.
+    let expected = "5c9e548031ea742a106b47ced43a654806bb38d168a75f1761a265ebf6d065a5";
     let mut words = [Word::default(); 1027];
     mask::apply(&zeros().terms, &mut [Mask::own(&zeros().terms, 10, &Secret::new(&[7; 32]))], &mut words);
-    assert!(words.as_flattened() == keystream);
+    let found = ring::digest::digest(&ring::digest::SHA256, words.as_flattened());
+    assert_eq!(String::from_iter(found.as_ref().iter().map(|byte| format!("{byte:02x}"))), expected);
 }
 
 /// Some implementations of Shamir sharing never draw zero as a coefficient, which leaks (RUSTSEC-2024-0398).
