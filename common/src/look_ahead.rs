@@ -30,6 +30,9 @@ const AGREEMENT_MIN: f64 = 0.1;
 const GROWTH_RATE: f64 = 0.1;
 /// An unknown momentum is estimated as the mean cosine of about this many steps.
 const MEAN_STEPS: u64 = 10;
+/// A step is computed and corrected in blocks of this many elements, which stay in the L1 cache.
+const BLOCK_ELEMENTS: usize = 1024;
+const LANES: usize = 8;
 
 /// The state of one worker, which includes one copy of the trained parameters.
 #[derive(Debug, Default)]
@@ -68,9 +71,57 @@ impl LookAhead {
     /// # Panics
     /// If a span is not within `update`.
     pub fn correct(&mut self, update: &mut [f32], spans: &[Range<usize>], steps: u64, momentum: Option<f64>) {
-        if self.workers <= 1.0 || momentum == Some(0.0) && self.lead == 0.0 {
-            return self.forget_step();
+        if self.is_active(momentum) {
+            self.visit(update, spans, (steps, momentum), |_, _, _| {});
         }
+    }
+
+    /// Like [`correct`](Self::correct), but the same pass first computes the step in each span, as `base` minus the
+    /// span's entry in `stepped`. Returns the norm of that step.
+    ///
+    /// # Panics
+    /// If a span is not within `update` and `base`, or is longer than its entry.
+    pub fn subtract_and_correct(
+        &mut self,
+        update: &mut [f32],
+        (base, stepped): (&[f32], &[&[f32]]),
+        spans: &[Range<usize>],
+        progress @ (_, momentum): (u64, Option<f64>),
+    ) -> f64 {
+        let fill = |span: usize, offset: usize, block: &mut [f32]| {
+            subtract(&base[spans[span].start + offset..], &stepped[span][offset..], block);
+        };
+        if self.is_active(momentum) {
+            self.visit(update, spans, progress, fill);
+            return self.previous_norm;
+        }
+        let mut squares = [0.0; LANES];
+        for (index, span) in spans.iter().enumerate() {
+            for (number, block) in update[span.clone()].chunks_mut(BLOCK_ELEMENTS).enumerate() {
+                fill(index, number * BLOCK_ELEMENTS, block);
+                squares = add_squares(block, squares);
+            }
+        }
+        squares.iter().sum::<f64>().sqrt()
+    }
+
+    /// Whether the next step needs a correction. If it does not, the previous step is forgotten.
+    fn is_active(&mut self, momentum: Option<f64>) -> bool {
+        let is_idle = self.workers <= 1.0 || momentum == Some(0.0) && self.lead == 0.0;
+        if is_idle {
+            self.forget_step();
+        }
+        !is_idle
+    }
+
+    /// Corrects a step. `fill` first gets each block, with the index of its span and its offset there.
+    fn visit(
+        &mut self,
+        update: &mut [f32],
+        spans: &[Range<usize>],
+        (steps, momentum): (u64, Option<f64>),
+        fill: impl Fn(usize, usize, &mut [f32]),
+    ) {
         if spans != self.spans {
             (self.spans, self.previous) = (spans.to_vec(), vec![0.0; spans.iter().map(Range::len).sum()]);
             self.forget_step();
@@ -83,10 +134,14 @@ impl LookAhead {
         let lead = LEAD_STEPS * strength * self.cosine.max(0.0) * scale;
 
         let (mut rest, mut product, mut square) = (&mut self.previous[..], 0.0, 0.0);
-        for span in spans {
-            let previous = rest.split_off_mut(..span.len()).expect("it is as long as the spans");
-            let sums = combine(&mut update[span.clone()], previous, (scale + lead) as f32, self.lead);
-            (product, square) = (product + sums.0, square + sums.1);
+        for (index, span) in spans.iter().enumerate() {
+            let mut sums = [[0.0; LANES]; 2];
+            for (number, block) in update[span.clone()].chunks_mut(BLOCK_ELEMENTS).enumerate() {
+                let previous = rest.split_off_mut(..block.len()).expect("it is as long as the spans");
+                fill(index, number * BLOCK_ELEMENTS, block);
+                sums = combine(block, previous, (scale + lead) as f32, self.lead, sums);
+            }
+            (product, square) = (product + sums[0].iter().sum::<f64>(), square + sums[1].iter().sum::<f64>());
         }
         let norms = square.sqrt() * self.previous_norm;
         (self.lead, self.previous_norm) = (lead as f32, square.sqrt());
@@ -106,24 +161,53 @@ impl LookAhead {
     }
 }
 
-/// Replaces `step` with `factor step - lead previous`, and `previous` with `step`. Returns the dot products of `step` with
-/// `previous` and with itself.
 #[multiversion(targets("x86_64+avx2"))]
-fn combine(step: &mut [f32], previous: &mut [f32], factor: f32, lead: f32) -> (f64, f64) {
-    const LANES: usize = 8;
-    let (mut products, mut squares) = ([0.0; LANES], [0.0; LANES]);
-    let mut visit = |steps: &mut [f32], previous: &mut [f32]| {
-        for (lane, (step, previous)) in steps.iter_mut().zip(previous).enumerate() {
-            products[lane] += f64::from(*step) * f64::from(*previous);
-            squares[lane] += f64::from(*step) * f64::from(*step);
-            (*step, *previous) = (factor * *step - lead * *previous, *step);
-        }
-    };
-    let ((steps, last_steps), (previous, last_previous)) =
-        (step.as_chunks_mut::<LANES>(), previous.as_chunks_mut::<LANES>());
-    steps.iter_mut().zip(previous).for_each(|(steps, previous)| visit(steps, previous));
-    visit(last_steps, last_previous);
-    (products.iter().sum(), squares.iter().sum())
+fn subtract(base: &[f32], stepped: &[f32], step: &mut [f32]) {
+    for ((step, base), stepped) in step.iter_mut().zip(base).zip(stepped) {
+        *step = base - stepped;
+    }
+}
+
+#[multiversion(targets("x86_64+avx2"))]
+fn add_squares(step: &[f32], mut squares: [f64; LANES]) -> [f64; LANES] {
+    let (steps, last_steps) = step.as_chunks::<LANES>();
+    for steps in steps {
+        add_products(steps, steps, &mut squares);
+    }
+    add_products(last_steps, last_steps, &mut squares);
+    squares
+}
+
+#[inline(always)]
+fn add_products(first: &[f32], second: &[f32], sums: &mut [f64; LANES]) {
+    for ((sum, &first), &second) in sums.iter_mut().zip(first).zip(second) {
+        *sum += f64::from(first) * f64::from(second);
+    }
+}
+
+/// Replaces `step` with `factor step - lead previous`, and `previous` with `step`. Adds the products of `step` with
+/// `previous` and with itself to `sums`, lane by lane.
+#[multiversion(targets("x86_64+avx2"))]
+fn combine(
+    step: &mut [f32],
+    previous: &mut [f32],
+    factor: f32,
+    lead: f32,
+    sums: [[f64; LANES]; 2],
+) -> [[f64; LANES]; 2] {
+    let [mut products, mut squares] = sums;
+    let ((steps, last_steps), (befores, last_befores)) =
+        (step.as_chunks::<LANES>(), previous.as_chunks::<LANES>());
+    for (steps, befores) in steps.iter().zip(befores) {
+        add_products(steps, befores, &mut products);
+        add_products(steps, steps, &mut squares);
+    }
+    add_products(last_steps, last_befores, &mut products);
+    add_products(last_steps, last_steps, &mut squares);
+    for (step, previous) in step.iter_mut().zip(previous) {
+        (*step, *previous) = (factor * *step - lead * *previous, *step);
+    }
+    [products, squares]
 }
 
 #[cfg(test)]
@@ -166,6 +250,30 @@ mod tests {
         assert!(distance_after_training(0.9, 0.03, None) > 10.0);
         for told in [Some(0.9), None] {
             assert!(distance_after_training(0.9, 0.03, Some(told)) < 0.3, "{told:?}");
+        }
+    }
+
+    #[test]
+    fn one_pass_gives_the_same_step_as_subtracting_first() {
+        let long = |seed| Vec::from_iter((0..3).flat_map(|part| noise(3 * seed + part)));
+        let (base, spans) = (long(0), [5..2 * BLOCK_ELEMENTS + 18, 2500..2507]);
+        for momentum in [Some(0.9), Some(0.0), None] {
+            let (mut fused, mut separate) = (LookAhead::new(4), LookAhead::new(4));
+            for steps in 0..4 {
+                let stepped = long(1 + steps);
+                let (mut found, mut expected) = (vec![0.0; base.len()], vec![0.0; base.len()]);
+                spans
+                    .iter()
+                    .cloned()
+                    .flatten()
+                    .for_each(|index| expected[index] = base[index] - stepped[index]);
+                let norm = expected.iter().map(|&step| f64::from(step).powi(2)).sum::<f64>().sqrt();
+                separate.correct(&mut expected, &spans, steps, momentum);
+                let parts = spans.clone().map(|span| &stepped[span]);
+                let found_norm =
+                    fused.subtract_and_correct(&mut found, (&base, &parts), &spans, (steps, momentum));
+                assert!(found == expected && (found_norm - norm).abs() < 1e-9, "{momentum:?} {steps}");
+            }
         }
     }
 

@@ -1,6 +1,6 @@
 //! Python bindings for the correction of stale steps.
 
-use numpy::PyReadwriteArray1;
+use numpy::{PyReadonlyArray1, PyReadwriteArray1};
 use pyo3::prelude::*;
 
 use crate::client::Client;
@@ -12,19 +12,24 @@ pub(crate) struct LookAhead(windlass_common::look_ahead::LookAhead);
 
 #[pymethods]
 impl LookAhead {
-    /// Corrects these spans of an update in place. Each span has a start and an end.
-    fn correct(
+    /// Writes `base` minus each of the `stepped` arrays to `update`, from the array's entry in `starts` on, and corrects
+    /// that step. Returns the norm of the uncorrected step.
+    #[expect(clippy::too_many_arguments, reason = "this is the Python signature")]
+    fn subtract_and_correct(
         &mut self,
         py: Python<'_>,
         mut update: PyReadwriteArray1<'_, f32>,
-        spans: Vec<(usize, usize)>,
+        base: PyReadonlyArray1<'_, f32>,
+        stepped: Vec<PyReadonlyArray1<'_, f32>>,
+        starts: Vec<usize>,
         steps: u64,
         momentum: Option<f64>,
-    ) -> PyResult<()> {
-        let (update, spans) =
-            (update.as_slice_mut()?, Vec::from_iter(spans.into_iter().map(|(start, end)| start..end)));
-        py.detach(|| self.0.correct(update, &spans, steps, momentum));
-        Ok(())
+    ) -> PyResult<f64> {
+        let (update, base) = (update.as_slice_mut()?, base.as_slice()?);
+        let stepped = stepped.iter().map(|array| array.as_slice()).collect::<Result<Vec<_>, _>>()?;
+        let spans =
+            Vec::from_iter(starts.iter().zip(&stepped).map(|(&start, array)| start..start + array.len()));
+        Ok(py.detach(|| self.0.subtract_and_correct(update, (base, &stepped), &spans, (steps, momentum))))
     }
 
     /// Forgets the previous step, because the servers' parameters have been replaced.
@@ -35,9 +40,14 @@ impl LookAhead {
 
 #[pymethods]
 impl Client {
-    /// A new correction, if the run uses one.
-    fn look_ahead(&self) -> Option<LookAhead> {
-        let workers = self.plan.looks_ahead().then(|| self.plan.cluster.workers_max())?;
-        Some(LookAhead(windlass_common::look_ahead::LookAhead::new(workers)))
+    /// Whether the run corrects its workers' steps.
+    fn looks_ahead(&self) -> bool {
+        self.plan.looks_ahead()
+    }
+
+    /// A new correction, which leaves the steps as they are unless the run `looks_ahead`.
+    fn look_ahead(&self) -> LookAhead {
+        let workers = if self.plan.looks_ahead() { self.plan.cluster.workers_max() } else { 1 };
+        LookAhead(windlass_common::look_ahead::LookAhead::new(workers))
     }
 }
