@@ -12,9 +12,10 @@ use windlass_common::plan::WORKERS_MAX;
 pub struct HostFlags {
     /// Run on these hosts through SSH, such as vm0,user@vm1:2
     ///
-    /// Each is `[USER@]HOST[:SLOTS]`, where a slot is one worker. --workers N takes the first N slots, and defaults to all of
-    /// them. The hosts get the run's inputs and, for a script, the working directory without keys and owner-only
-    /// files. The results are copied back.
+    /// Each host has the form `[USER@]HOST[:SLOTS]`, where a slot is one worker. --workers N takes the first
+    /// N slots. By default, all slots are used. The run's inputs are copied to the hosts. For a script, the
+    /// working directory is copied too, except for keys and files that only their owner can access. The
+    /// results are copied back.
     #[arg(long, value_name = "HOSTS", value_delimiter = ',')]
     pub hosts: Vec<HostSpec>,
     /// Read the hosts from a file with one `HOST [slots=N] [address=ADDRESS]` per line
@@ -31,7 +32,8 @@ pub struct HostFlags {
     pub env: Vec<String>,
     /// Wheel of this build for hosts with another platform; can be repeated
     ///
-    /// A host that lacks this build gets it once. By default, that is this installation.
+    /// If a host lacks this build of Windlass, the build is copied to the host once. By default, the copy is
+    /// made from the local installation.
     #[arg(long, value_name = "FILE", requires = "some_hosts")]
     pub(crate) remote_wheel: Vec<PathBuf>,
     /// The most megabytes of the working directory to copy to the hosts
@@ -45,7 +47,7 @@ pub struct HostFlags {
     pub(crate) copy_limit: u64,
     /// Keep the job running if this command ends or goes offline
     ///
-    /// The same command then attaches again, shows the output and fetches the results.
+    /// When you repeat the command, it attaches to the job again, shows the output and fetches the results.
     #[arg(long, requires = "some_hosts")]
     pub detach: bool,
     /// Stop the job that this command has started with --detach, and fetch its results

@@ -21,8 +21,8 @@ pub(crate) struct CompareFlags {
     /// Modes to compare, such as sync,async,fedavg
     ///
     /// Some modes take a parameter: sync:BACKUP, ssp:STALENESS, softsync:BUFFER, batchsync:BUFFER,
-    /// fedbuff:BUFFER and, for scripts, diloco:STEPS. The default is sync,async,ssp:4,fedavg,fedbuff, without
-    /// fedbuff for a script. A script trains for its own number of epochs in every mode.
+    /// fedbuff:BUFFER and, for scripts, diloco:STEPS. The default is sync,async,ssp:4,fedavg,fedbuff. For a
+    /// script, the default omits fedbuff. A script trains for its own number of epochs in every mode.
     ///
     /// NAME=MODE adds a named row, so that one mode can run with several settings, as in
     /// --modes fedavg,robust=fedavg --set robust:aggregate=median.
@@ -43,19 +43,21 @@ pub(crate) struct CompareFlags {
     ///
     /// One group captures the value of --metric, as in `val loss (\S+)`. Named groups capture several metrics, as
     /// in `loss (?<loss>\S+), acc (?<accuracy>\S+)`. Only the output of rank 0 is read. If several lines match with no
-    /// training step between them, the last one counts.
+    /// training step between them, the last of these lines is used.
     #[arg(long, value_name = "REGEX", allow_hyphen_values = true)]
     pub(crate) metric_pattern: Option<MetricPattern>,
     /// Move this file or directory into the run's directory after each run; can be repeated
     ///
-    /// Use this if a script continues from a checkpoint at a fixed path, which must not exist yet. If the script takes
-    /// its output directory as an argument, pass {run} instead. Its arguments can also have {seed} and {workers}.
+    /// Use this flag if a script continues from a checkpoint at a fixed path. The path must not exist yet. If
+    /// the script takes its output directory as an argument, pass {run} instead. The script's arguments can
+    /// also contain {seed} and {workers}.
     #[arg(long, value_name = "PATH")]
     pub(crate) collect: Vec<PathBuf>,
     /// Sweep one training flag, such as workers=1,2,4,8
     ///
-    /// Every mode runs at each value, and the report plots the results over them. The value `default` omits the
-    /// flag, as in link-rate=10mbit,100mbit,default. In a sweep over workers, the single worker is the only row at 1.
+    /// Every mode runs at each value, and the report plots the results against the values. The value
+    /// `default` omits the flag, as in link-rate=10mbit,100mbit,default. In a sweep over workers, the only
+    /// row for 1 worker is the single-worker baseline.
     #[arg(long, value_name = "FLAG=A,B,...", value_parser = vary)]
     pub(crate) vary: Option<Vary>,
     /// Set a flag for one mode or named row, such as fedavg:batch-size=10; can be repeated
@@ -68,21 +70,24 @@ pub(crate) struct CompareFlags {
     pub(crate) server_lr: Option<f64>,
     /// Learning rates that --lr auto tries [default: 0.464, 1, 2.15 and 4.64 times the default of --lr]
     ///
-    /// If the best one is at either end, the grid is extended, up to three times. For a script with {lr}, the default
-    /// is 0.001, 0.01 and 0.1, followed by 0.316 and 3.16 times the best of them. Without this flag, its other rows and
-    /// the later values of --vary start from an earlier result. For a script without {lr}, the values are factors for
-    /// its own learning rates, and 1 is always among them.
+    /// If the best learning rate is at either end of the grid, the grid is extended, up to three times. For a
+    /// script with {lr}, the default grid is 0.001, 0.01 and 0.1, followed by 0.316 and 3.16 times the best
+    /// of these learning rates. Without this flag, the searches for that script's other rows start from the
+    /// best learning rate of an earlier search. The searches at the later values of --vary start in the same
+    /// way. For a script without {lr}, the values in the grid are factors that multiply the script's own
+    /// learning rates, and the factor 1 is always tried.
     #[arg(long, value_name = "LR,...", value_delimiter = ',', value_parser = values::positive_lr)]
     pub(crate) grid: Vec<f64>,
-    /// Epochs per trial of --lr auto [default: a quarter of the budget, but at least one epoch of it]
+    /// Epochs per trial of --lr auto [default: a quarter of the budget, but at least one epoch if the budget
+    /// allows]
     #[arg(long, value_name = "N")]
     pub(crate) grid_epochs: Option<f64>,
-    /// Learning rates to run in addition to the common one, such as sync=0.464,async=0.1
+    /// Learning rates to run in addition to the common learning rate, such as sync=0.464,async=0.1
     #[arg(long, value_name = "MODE=LR,...", value_delimiter = ',', value_parser = mode_lr)]
     pub(crate) mode_lrs: Vec<(String, f64)>,
     /// Runs per mode, with consecutive seeds
     ///
-    /// With more than one, the report shows confidence intervals.
+    /// With more than one seed, the report shows confidence intervals.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=100))]
     pub(crate) seeds: u32,
     /// Stop a run after this time and report it as timed out [default: no limit]
@@ -90,20 +95,21 @@ pub(crate) struct CompareFlags {
     pub(crate) time_limit: Option<Duration>,
     /// Skip the baselines
     ///
-    /// The baselines are a single worker with all the data, and for a built-in model in a federated mode, clients that each
-    /// train alone.
+    /// One baseline is a single worker that trains on all the data. For a built-in model in a federated mode,
+    /// there is a second baseline, in which each client trains alone.
     #[arg(long)]
     pub(crate) no_baselines: bool,
     /// Output directory [default: runs/compare-...]
     ///
-    /// Finished runs in it are never deleted. Those of a built-in model are reused if their settings and data are unchanged.
-    /// Those of a script are reused only to complete an unfinished comparison, or with --reuse.
+    /// Finished runs in this directory are never deleted. The runs of a built-in model are reused if their
+    /// settings and data are unchanged. The runs of a script are reused only to complete an unfinished
+    /// comparison, or with --reuse.
     #[arg(long, value_name = "DIR")]
     pub(crate) out: Option<PathBuf>,
     /// Reuse a script's runs from comparisons that have finished
     ///
-    /// Use this to add a mode or a seed, or to change --target or --metric-pattern. Windlass checks that the settings and the
-    /// code are unchanged, but it cannot check the data that the script reads.
+    /// Use this flag to add a mode or a seed, or to change --target or --metric-pattern. Windlass checks that
+    /// the settings and the code are unchanged, but it cannot check the data that the script reads.
     #[arg(long)]
     pub(crate) reuse: bool,
     #[command(flatten)]
@@ -183,9 +189,10 @@ pub(crate) struct ReportFlags {
     /// The default is just short of the best value that all converging runs have reached.
     #[arg(long, value_name = "VALUE", value_parser = values::target, allow_negative_numbers = true)]
     pub(crate) target: Option<f64>,
-    /// Metric that ranks the runs: accuracy, logloss, auc, rmse, or one of a script [default: that of the runs]
+    /// Metric that ranks the runs: accuracy, logloss, auc, rmse, or a script's own [default: the runs'
+    /// metric]
     ///
-    /// If the name of a script's metric does not tell whether higher is better, append :max or :min.
+    /// If the name of a script's metric does not indicate whether higher is better, append :max or :min.
     #[arg(long, value_name = "NAME")]
     pub(crate) metric: Option<Metric>,
     /// Plot the results over a setting in which the runs differ, such as workers
@@ -205,7 +212,7 @@ pub(crate) struct ReproduceFlags {
     /// The paper's table: 1 (client fraction), 2 (local work, CNN) or 4 (local work, 2NN)
     #[arg(long, value_name = "TABLE", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=4))]
     pub(crate) table: u32,
-    /// The model whose rows of table 1 to run
+    /// Run the rows of table 1 for this model
     #[arg(long, value_enum, value_name = "MODEL", default_value_t = Rows::TwoNn)]
     pub(crate) rows: Rows,
     /// Run only the matching cells, such as C=0.1,B=10,partition=iid
@@ -220,7 +227,7 @@ pub(crate) struct ReproduceFlags {
     /// Runs per cell and learning rate, with seeds from 1
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=100))]
     pub(crate) seeds: u32,
-    /// Give up after this many rounds [default: 1.5 times the paper's, at least 100]
+    /// Give up after this many rounds [default: 1.5 times the paper's rounds, at least 100]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) rounds_max: Option<u64>,
     /// Number of worker processes

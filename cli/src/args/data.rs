@@ -22,8 +22,9 @@ pub(crate) struct DataFlags {
     /// shape of MNIST, and otherwise an mlp with one hidden layer.
     ///
     /// logistic, linear (regression) and fm:8 (a factorization machine with 8 factors) hash their features and
-    /// stream their files. They are the default for id columns, part files, LIBSVM and continuous labels. Their
-    /// defaults are --optimizer ftrl, with a learning rate, a batch size and epochs that fit the data.
+    /// stream their files. These models are the default for data with id columns or continuous labels, for
+    /// part files and for LIBSVM files. By default they use --optimizer ftrl, with a learning rate, a batch
+    /// size and a number of epochs that fit the data.
     ///
     /// mf:20 is a recommender: matrix factorization with 20 factors, for a file of ratings. Its defaults are
     /// --optimizer adagrad with --lr 0.15, --batch-size 256, at least 20 epochs, and a
@@ -42,13 +43,15 @@ pub(crate) struct DataFlags {
     pub(crate) test_data: Option<PathBuf>,
     /// Name or position of the label
     ///
-    /// Positions count from 1. Without this flag, a file that has no column `label` may have one named `target` or `class`.
+    /// Positions count from 1. Without this flag, if the file has no column named `label`, a column named
+    /// `target` or `class` is used instead.
     #[arg(long, value_name = "NAME", default_value = windlass_worker::data::LABEL_COLUMN)]
     pub(crate) label_column: String,
     /// Whether the label is a class or a number [default: by data]
     ///
-    /// Without this flag, a label with more than 20 distinct numbers is a number, unless they count up from 0 or 1.
-    /// --metric rmse also asks for a regression. Only linear, fm and mf predict numbers.
+    /// Without this flag, the task is regression if the label column has more than 20 distinct numbers,
+    /// unless these numbers count up from 0 or 1. --metric rmse also selects regression. Only linear, fm and
+    /// mf predict numbers.
     #[arg(long, value_enum, value_name = "TASK")]
     pub(crate) task: Option<Task>,
     /// CSV column to ignore: a name, a position or a range; can be repeated
@@ -56,8 +59,8 @@ pub(crate) struct DataFlags {
     pub(crate) drop_column: Vec<String>,
     /// Columns whose numbers are ids: names, positions, or ranges such as 15-40
     ///
-    /// This is for logistic, linear and fm, and selects one of them if --model is omitted. Text columns do not
-    /// need it.
+    /// This flag applies to the models logistic, linear and fm. If you omit --model, the flag selects one of
+    /// these models. You do not need to list text columns.
     #[arg(long, value_name = "COLUMN,...", value_delimiter = ',')]
     pub(crate) categorical: Vec<String>,
     /// In federated modes, hash the features of logistic, linear and fm into 2^N rows [default: 18]
@@ -66,7 +69,7 @@ pub(crate) struct DataFlags {
     /// One-hot encode a CSV column with these categories; can be repeated
     ///
     /// Text columns with up to 100 distinct values are encoded without this flag, except in a study and with
-    /// --partition own. Put a value that contains a comma in double quotes, as in a CSV file.
+    /// --partition own. If a value contains a comma, put the value in double quotes, as in a CSV file.
     #[arg(long, value_name = "COLUMN=VALUE,...", value_parser = values::categories)]
     pub(crate) categories: Vec<(String, Vec<String>)>,
     /// How to scale the features of a table [default: auto; none for a custom model]
@@ -102,9 +105,10 @@ pub(crate) struct RatingFlags {
     /// Column with the ratings: a name, or a position from 1 [default: detected]
     #[arg(long, value_name = "COLUMN")]
     pub(crate) rating_column: Option<String>,
-    /// L2 penalty on each user and item, which shrinks those with few ratings the most [default: 3]
+    /// L2 penalty on each user and item; users and items with few ratings shrink most [default: 3]
     ///
-    /// It is the same for every row, whereas --weight-decay applies once for each rating of the row.
+    /// The penalty is the same for every user and item, whereas --weight-decay applies once for each rating
+    /// that the user or item has.
     #[arg(long, value_name = "STRENGTH")]
     pub(crate) row_penalty: Option<f64>,
 }
@@ -116,7 +120,7 @@ pub(crate) struct CustomModelFlags {
     /// A parameter tensor of a custom model, such as weight:8x1; repeat it for each tensor, in order
     ///
     /// INIT is zeros (the default), he-normal or he-normal=FAN_IN. The default fan-in is the product of all
-    /// dimensions but the last. Requires --worker-program. A custom model is not evaluated.
+    /// dimensions but the last. This flag requires --worker-program. A custom model is not evaluated.
     #[arg(long = "variable", value_name = "NAME:SHAPE[:INIT]", value_parser = values::variable,
           requires = "examples", conflicts_with = "model")]
     pub(crate) variables: Vec<Variable>,

@@ -50,17 +50,18 @@ pub(crate) struct FederatedFlags {
     /// Fraction of each client's examples to hold out for per-client evaluation
     #[arg(long, value_name = "FRACTION", default_value_t = 0.0)]
     pub(crate) client_holdout: f64,
-    /// Variance of Gaussian noise on the last client's features; earlier clients get less
+    /// Variance of Gaussian noise on the last client's features; earlier clients get less noise
     #[arg(long, value_name = "VARIANCE", default_value_t = 0.0)]
     pub(crate) feature_noise: f64,
     /// Number of fedavg rounds [default: from --epochs]
     ///
-    /// By default, a script decides its rounds itself.
+    /// By default, a script determines its own number of rounds.
     #[arg(long, value_name = "N")]
     pub(crate) rounds: Option<u64>,
     /// Fraction of the clients in each fedavg round; 0 means one client [default: 1; with --clients: see below]
     ///
-    /// With --clients, a round has a tenth of the clients, but at least ten, and at least one for each worker.
+    /// With --clients, a round has a tenth of the clients by default, but at least ten clients, and at least
+    /// one client for each worker.
     #[arg(long, value_name = "FRACTION", conflicts_with = "cohort")]
     pub(crate) fraction: Option<f64>,
     /// Number of clients in each fedavg round, instead of --fraction
@@ -69,7 +70,7 @@ pub(crate) struct FederatedFlags {
     /// Clients to select per round; the first to finish form the cohort [default: the cohort size]
     #[arg(long, value_name = "N")]
     pub(crate) ask: Option<u32>,
-    /// Fewest updates that a round needs; with fewer, it is abandoned [default: the cohort size]
+    /// Fewest updates that a round needs to avoid being abandoned [default: the cohort size]
     ///
     /// With --round-deadline, --client-dropout or --straggler-work dropped, the default is half the cohort.
     #[arg(long, value_name = "N")]
@@ -81,7 +82,7 @@ pub(crate) struct FederatedFlags {
     pub(crate) round_deadline: Option<Duration>,
     /// How to select clients: uniform, by-size, round-robin or list:0,1,2/3,4,5
     ///
-    /// A list has one group per round, and repeats.
+    /// A list has one group of clients per round, and starts over after its last group.
     #[arg(long, value_name = "RULE", default_value = "uniform", value_parser = values::sampler)]
     pub(crate) sampler: Sampler,
     /// How to weight clients in the average [default: examples; uniform with --sampler by-size]
@@ -92,12 +93,14 @@ pub(crate) struct FederatedFlags {
     /// How to combine a round's updates: mean, median, trimmed:K or FILE:NAME
     ///
     /// median and trimmed:K are unweighted, and work on each parameter separately. trimmed:K omits the K largest and
-    /// the K smallest values. They tolerate faulty clients, but lose much accuracy if the clients' data differ.
+    /// the K smallest values. Both rules tolerate faulty clients, but lose much accuracy if the clients' data
+    /// differ.
     ///
-    /// FILE:NAME, such as rules.py:fednova, is a Python function or a Flower strategy. Pass it again to resume.
+    /// FILE:NAME, such as rules.py:fednova, is a Python function or a Flower strategy. Pass the same
+    /// FILE:NAME again when you resume.
     #[arg(long, value_name = "RULE", default_value = "mean")]
     pub(crate) aggregate: AggregateFlag,
-    /// Most examples that one update counts for in the mean [default: no limit]
+    /// Maximum weight of one update in the mean, in examples [default: no limit]
     #[arg(long, value_name = "N")]
     pub(crate) weight_max: Option<u32>,
     /// How to assign clients to workers [default: balanced; fixed with --slow-workers or --partition own]
@@ -113,7 +116,8 @@ pub(crate) struct FederatedFlags {
     pub(crate) local_steps: Option<u64>,
     /// Learning rate of the clients
     ///
-    /// A script gets it in place of {lr} in its arguments, and only if you pass this flag.
+    /// For a script, this learning rate replaces {lr} in the script's arguments. A script gets the value only
+    /// if you pass this flag explicitly.
     #[arg(long, value_name = "LR", default_value_t = 0.1)]
     pub(crate) local_lr: f64,
     /// Factor applied to the clients' learning rate after each round
@@ -134,7 +138,7 @@ pub(crate) struct FederatedFlags {
     /// Fraction of a round's clients that finish only some of their local epochs
     #[arg(long, value_name = "FRACTION", default_value_t = 0.0)]
     pub(crate) stragglers: f64,
-    /// Whether the partial work of those clients is used
+    /// Whether the partial work of stragglers is used
     #[arg(long, value_name = "POLICY", default_value = "kept", value_parser = one_of(STRAGGLER_POLICIES))]
     pub(crate) straggler_work: StragglerWork,
 }
@@ -146,13 +150,15 @@ pub(crate) struct EmulationFlags {
     /// Estimate the times on a cluster with one node per worker, instead of measuring them here
     ///
     /// The training is real, but the clock and the order of arrival are computed from the flags below, so the
-    /// result does not depend on this machine's load. Without --step-time, a short run on one worker measures it.
+    /// result does not depend on this machine's load. Without --step-time, a short run on one worker measures
+    /// the step time.
     #[arg(long)]
     pub(crate) simulate: bool,
     /// Emulated duration of one step: const:20ms, exp:20ms or lognormal:20ms:0.5 [default: none]
     ///
-    /// The time is the mean, and 0.5 is the standard deviation of its logarithm. A worker sleeps until the time
-    /// is up. Steps that compute for longer are counted, and you get a warning if they distort the result.
+    /// In these examples, 20ms is the mean duration, and 0.5 is the standard deviation of the logarithm of
+    /// the duration. A worker sleeps until the emulated duration has passed. Windlass counts the steps whose
+    /// computation takes longer, and warns you if these steps distort the result.
     #[arg(long, value_name = "DISTRIBUTION")]
     pub(crate) step_time: Option<StepTime>,
     /// Number of slow workers, counted from the last; requires --step-time
@@ -172,7 +178,7 @@ pub(crate) struct EmulationFlags {
     pub(crate) link_rate: Option<LinkRate>,
     /// Bandwidth of each server's link in each direction, which all workers share [default: unlimited]
     ///
-    /// With --simulate, this gives the servers nodes of their own.
+    /// With --simulate, this flag places the servers on dedicated nodes.
     #[arg(long, value_name = "RATE")]
     pub(crate) server_link_rate: Option<LinkRate>,
     /// Round-trip time between a worker and the servers, such as 40ms [default: none]

@@ -54,7 +54,7 @@ pub(crate) struct RecommendFlags {
     /// Number of items to list
     #[arg(long, value_name = "N", default_value = "10")]
     pub(crate) top: NonZeroUsize,
-    /// Ratings that tell which items exist and which the user has rated [default: the run's data]
+    /// Ratings that show which items exist and which items the user has rated [default: the run's data]
     #[arg(long, value_name = "PATH")]
     pub(crate) data: Option<PathBuf>,
     /// Print the result as JSON
@@ -107,7 +107,7 @@ pub(crate) struct CheckpointPlace {
 pub(crate) struct VerifyFlags {
     #[command(flatten)]
     pub(crate) place: CheckpointPlace,
-    /// Verify only this checkpoint [default: all complete ones]
+    /// Verify only this checkpoint [default: all complete checkpoints]
     #[arg(long, value_name = "N")]
     pub(crate) number: Option<u64>,
 }
@@ -120,7 +120,7 @@ pub(crate) struct ExportFlags {
     /// File to write; it must not exist yet
     #[arg(long, value_name = "FILE")]
     pub(crate) to: PathBuf,
-    /// Checkpoint to export [default: the latest valid one]
+    /// Checkpoint to export [default: the latest valid checkpoint]
     #[arg(long, value_name = "N")]
     pub(crate) number: Option<u64>,
 }

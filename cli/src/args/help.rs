@@ -243,8 +243,8 @@ fn adapt(command: &str, flag: Arg) -> Arg {
             "How long a quorum waits for the remaining sites before the first round [default: 10min]",
         ),
         ("serve", "rejoin_timeout") => {
-            described(flag, "How long to wait for sites after the server restarts, and for sites that a quorum needs to return with more \
-             epochs [default: 30s]")
+            described(flag, "How long to wait for sites after the server restarts. If too few sites are still training for a quorum, \
+             the server also waits this long for a site to return with more epochs [default: 30s]")
         }
         ("serve", "stall_timeout") => described(flag, "How long a site may delay the end of training [default: 10min]"),
         ("flower", "mode") => described(flag.default_value("fedavg"), "fedavg, fedbuff or fedasync [default: fedavg]"),
@@ -268,11 +268,11 @@ fn adapt(command: &str, flag: Arg) -> Arg {
             described(flag, "Batch size per worker or client [default: 64; 10 if all modes are federated]")
         }
         ("compare", "epochs") => described(flag, "Budget of every mode, rounded to whole fedavg rounds [default: 8]"),
-        ("compare", "rounds") => described(flag, "Give every mode as many examples as this many fedavg rounds have"),
+        ("compare", "rounds") => described(flag, "Budget of every mode, as the examples in this many fedavg rounds"),
         ("compare", "evaluate_every") => described(
             flag,
             "Examples between evaluations, or rounds if fedavg is the only mode [default: a tenth of an epoch, but \
-             20 to 200 evaluations, and more often early on]. Among other modes, a script's fedavg is evaluated after each round",
+             20 to 200 evaluations, and more often early on]. If there are other modes too, a script is still evaluated after each fedavg round",
         ),
         ("compare", "schedule") => described(
             flag,
@@ -284,7 +284,7 @@ fn adapt(command: &str, flag: Arg) -> Arg {
         ("compare", "validation") => described(
             flag,
             "Training examples that --lr auto holds out [default: a fifth, at most 5000, or 50000 with hashed features]. Without --lr auto, \
-             evaluate on this many instead of the test set",
+             evaluate on this many held-out examples instead of the test set",
         ),
         ("compare", "clients") => described(flag, "Number of clients [default: 100 with a federated mode]"),
         _ => flag,

@@ -59,8 +59,9 @@ pub(crate) enum Command {
     Train(Box<TrainFlags>),
     /// Train on several nodes, with the same command on each
     ///
-    /// Start it with srun, mpirun or a Kubernetes Indexed Job, or set WINDLASS_RANK on each node. Repeating the
-    /// command resumes the run. Exit code 7 means that the run failed and would fail the same way again.
+    /// Start this command with srun, mpirun or a Kubernetes Indexed Job, or set WINDLASS_RANK on each node.
+    /// Repeating the command resumes the run. Exit code 7 means that the run failed and would fail the same
+    /// way again.
     Join(Box<JoinFlags>),
     /// Train in several modes and write a comparison report
     // A flag of the suggested next step may be in the command already.
@@ -68,14 +69,15 @@ pub(crate) enum Command {
     Compare(Box<CompareFlags>),
     /// Write a comparison report from existing runs
     ///
-    /// The runs may come from `train`, `join`, `compare` or plain windlass-ps processes. The report warns if they
-    /// differ in data, model or budget.
+    /// The runs may come from `train`, `join`, `compare` or plain windlass-ps processes. The report warns if
+    /// the runs differ in data, model or budget.
     Report(ReportFlags),
     /// Run an unmodified Flower app on Windlass servers
     Flower(Box<FlowerFlags>),
     /// Save a script's initial model, from which `windlass serve` starts a study
     ///
-    /// Runs the script until it joins. The file contains the model, and none of the script's code or data.
+    /// Runs the script until the script joins the run. The saved file contains the model, and none of the
+    /// script's code or data.
     Describe(DescribeFlags),
     /// Run the server of a federated study, or a combiner
     ///
@@ -85,9 +87,9 @@ pub(crate) enum Command {
     Invite(InviteFlags),
     /// List the members of a study, with their keys
     Sites(SitesFlags),
-    /// Remove members from a study, also while it runs
+    /// Remove members from a study, even while the study runs
     ///
-    /// Their contributions to earlier rounds remain in the model.
+    /// The contributions of these members to earlier rounds remain in the model.
     Revoke(RevokeFlags),
     /// Take part in a study with a script or a CSV file
     ///

@@ -44,8 +44,9 @@ pub(crate) struct WatchFlags {
     pub(crate) data: Option<PathBuf>,
     /// Evaluate the model, and append the results to evaluations.jsonl in this directory
     ///
-    /// Pass the --run-dir of server 0, or copy the file there afterward, so that `windlass report` can draw the
-    /// run's curve. Without --data, the data is read from the path in the plan.
+    /// Pass the --run-dir of server 0, or copy evaluations.jsonl to that directory afterward, so that
+    /// `windlass report` can draw the run's curve. Without --data, the data is read from the path in the
+    /// plan.
     #[arg(long, value_name = "DIR", conflicts_with = "run")]
     pub(crate) record: Option<PathBuf>,
     /// How long to wait for the coordinator and all servers

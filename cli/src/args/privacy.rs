@@ -6,10 +6,11 @@ use clap::Args;
 #[derive(Args, Clone, Copy, Debug, Default, PartialEq)]
 #[command(next_help_heading = "Differential privacy")]
 pub(crate) struct PrivacyFlags {
-    /// Clip each client's update to this L2 norm, and add noise to their sum
+    /// Clip each client's update to this L2 norm, and add noise to the sum of the updates
     ///
-    /// This gives fedavg client-level differential privacy, with a trusted server. It requires --dp-epsilon or
-    /// --dp-noise. The guarantee covers the global models, but not logs, metrics or the choice of best.safetensors.
+    /// This flag adds client-level differential privacy to fedavg, assuming a trusted server. The flag
+    /// requires --dp-epsilon or --dp-noise. The guarantee covers the global models, but not logs, metrics or
+    /// the choice of best.safetensors.
     #[arg(long, value_name = "NORM")]
     pub(crate) dp_clip: Option<f64>,
     /// Privacy budget; training stops before it would exceed this epsilon [default: no limit]

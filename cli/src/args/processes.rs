@@ -12,8 +12,9 @@ const PROCESSES_MAX: i64 = 128;
 pub(crate) struct ProcessFlags {
     /// Processes of the script in each worker, usually one per GPU
     ///
-    /// They get the environment variables of torchrun --standalone, so the script can use DDP or FSDP2 within a
-    /// worker. They share the worker's GPUs and cores, and restart together. Repeat the flag when you resume.
+    /// The processes get the environment variables of torchrun --standalone, so the script can use DDP or
+    /// FSDP2 within a worker. The processes share the worker's GPUs and cores, and restart together. Repeat
+    /// the flag when you resume.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=PROCESSES_MAX))]
     pub(crate) nproc_per_worker: Option<u32>,
 }

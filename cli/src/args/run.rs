@@ -23,7 +23,7 @@ pub(crate) struct SourceFlags {
     pub(crate) training: TrainingFlags,
     /// Program to start instead of windlass-worker
     ///
-    /// It receives --identity FILE and --coordinator HOST:PORT.
+    /// The program receives --identity FILE and --coordinator HOST:PORT.
     #[arg(long, value_name = "FILE", help_heading = "Custom worker")]
     pub(crate) worker_program: Option<PathBuf>,
     /// How often to save a checkpoint: 30s, 10min, 500steps (rounds in fedavg) or never
@@ -45,7 +45,7 @@ pub(crate) struct SourceFlags {
     pub(crate) name: Option<String>,
     /// How much of the record of pushes to retain
     ///
-    /// The run's events.jsonl gets one line for each push to each shard, so it grows quickly.
+    /// The run's events.jsonl gets one line for each push to each shard, so the file grows quickly.
     #[arg(long, value_name = "WHICH", default_value = "newest", value_parser = one_of(RETENTIONS), help_heading = "Run")]
     pub(crate) log: LogRetention,
 }
@@ -58,13 +58,14 @@ pub(crate) struct TrainFlags {
     /// Resume from the latest valid checkpoint
     ///
     /// You can change the cluster size, the timeouts, the learning rate and its schedule, and --epochs or
-    /// --rounds, which also extends a finished run. Other training flags must be omitted or match the run.
-    /// A built-in model without checkpoints starts over, unless it began with --init-from.
+    /// --rounds. Raising --epochs or --rounds also extends a finished run. Other training flags must be
+    /// omitted or match the run. If the run of a built-in model has no checkpoints, training starts over,
+    /// unless the run began with --init-from.
     #[arg(long, value_name = "RUN", help_heading = "Run")]
     pub(crate) resume: Option<PathBuf>,
     /// Start from the parameters in a safetensors file or a finished run [default: random]
     ///
-    /// The data's columns and classes are matched to the model's by name.
+    /// The columns and classes of the data are matched by name to the columns and classes of the model.
     #[arg(long, value_name = "MODEL", help_heading = "Run")]
     pub(crate) init_from: Option<PathBuf>,
     /// Output directory [default: runs/NAME]
@@ -76,8 +77,8 @@ pub(crate) struct TrainFlags {
     pub(crate) target: Option<f64>,
     /// How many times to restart each worker that dies, and each server if the run can recover [default: 2]
     ///
-    /// Without this flag, a script's run stops if a restart would change its result. With it, the script continues
-    /// from the checkpoint in any case, as it does with --resume.
+    /// Without this flag, a script's run stops if a restart would change the result. With this flag, the
+    /// script continues from the checkpoint in any case, as it does with --resume.
     #[arg(long, value_name = "N", help_heading = "Run")]
     pub(crate) restarts: Option<u32>,
     /// How long each process tries to reach the coordinator
@@ -107,15 +108,16 @@ pub(crate) struct TrainFlags {
 pub(crate) struct JoinFlags {
     /// Run directory, shared by all nodes unless you pass --coordinator
     ///
-    /// It is created if necessary. If it holds an unfinished run, that run resumes.
+    /// The directory is created if necessary. If the directory holds an unfinished run, that run resumes.
     #[arg(value_name = "RUN")]
     pub(crate) run: PathBuf,
-    /// Name or address at which other nodes reach this one [default: its hostname]
+    /// Name or address at which other nodes reach this node [default: its hostname]
     #[arg(long, value_name = "HOST", help_heading = "Nodes", conflicts_with = "coordinator")]
     pub(crate) host: Option<String>,
     /// Address of rank 0, if the nodes share no directory
     ///
-    /// Each node then has its own RUN directory, and its server listens on this port, or on the next free one.
+    /// Each node then has its own RUN directory, and the node's server listens on this port, or on the next
+    /// free port.
     #[arg(long, value_name = "HOST:PORT", help_heading = "Nodes", requires = "identity")]
     pub(crate) coordinator: Option<String>,
     /// Identity file or directory, if the nodes share no directory
@@ -134,7 +136,7 @@ pub(crate) struct JoinFlags {
     #[arg(long, value_name = "N", help_heading = "Nodes", conflicts_with_all = ["servers", "plan"],
           value_parser = clap::value_parser!(u32).range(1..i64::from(SERVERS_MAX)))]
     pub(crate) server_nodes: Option<u32>,
-    /// How this node paces what it sends to others: tolerant, cubic or bbr [default: tolerant]
+    /// How this node paces what it sends to other nodes: tolerant, cubic or bbr [default: tolerant]
     ///
     /// tolerant is CUBIC that does not slow down for random packet loss. bbr is experimental, and starves other
     /// traffic on the link. This flag overrides WINDLASS_CONGESTION_CONTROL.

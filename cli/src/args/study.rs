@@ -66,14 +66,15 @@ pub(crate) struct ServeFlags {
     pub(crate) study: PathBuf,
     /// Start or resume the run with this name [default: the run that was served last]
     ///
-    /// A new run has the flags of the study's first run, except those that you pass or unset. Its files are in
-    /// STUDY/runs/NAME. A first run without a name is called `default`, and its files are in STUDY.
+    /// A new run has the flags of the study's first run, except for the flags that you pass or unset. The new
+    /// run's files are in STUDY/runs/NAME. A first run without a name is called `default`, and its files are
+    /// in STUDY.
     #[arg(long = "run", id = "study_run", value_name = "NAME", value_parser = name, help_heading = "Study")]
     pub(crate) run: Option<String>,
     /// Flags of the first run that a new run should not have, such as quorum,lr
     #[arg(long, value_name = "FLAGS", value_delimiter = ',', requires = "study_run", help_heading = "Study")]
     pub(crate) unset: Vec<String>,
-    /// Offer the result until Ctrl-C, even after every site has it
+    /// Offer the result until Ctrl-C, even after every site has received the result
     #[arg(long, help_heading = "Study")]
     pub(crate) keep_serving: bool,
     /// Address at which the sites reach this server, over both UDP and TCP
@@ -90,10 +91,11 @@ pub(crate) struct ServeFlags {
     pub(crate) init_from: Option<PathBuf>,
     /// Have the sites mask their updates, so that this server learns only each round's sum
     ///
-    /// This requires fedavg and at least 3 sites. It does not protect against a server that departs from the protocol.
+    /// Secure aggregation requires fedavg and at least 3 sites. It does not protect against a server that
+    /// departs from the protocol.
     #[arg(long, help_heading = "Study")]
     pub(crate) secure_aggregation: bool,
-    /// Reject an update whose norm exceeds this many times the median norm; inf disables this
+    /// Reject an update whose norm exceeds this many times the median norm; inf disables the check
     #[arg(long, value_name = "FACTOR", default_value_t = 100.0, help_heading = "Study")]
     pub(crate) norm_max: f64,
     /// Stop after the round in which a quorum of sites reports this mean validation accuracy, or value of --metric
@@ -105,13 +107,14 @@ pub(crate) struct ServeFlags {
     /// PEM file with a publicly trusted certificate chain and its key, for proxies that inspect TLS
     #[arg(long, value_name = "FILE", help_heading = "Study")]
     pub(crate) web_cert: Option<PathBuf>,
-    /// How long a site's certificate is valid; a running site renews it halfway [default: 90 days]
+    /// How long a site's certificate is valid; a running site renews the certificate halfway [default: 90
+    /// days]
     #[arg(long, value_name = "TIME", value_parser = lifetime, help_heading = "Study")]
     pub(crate) certificate_lifetime: Option<Duration>,
     /// Act as a combiner of the study that this invitation is for
     #[arg(long, value_name = "INVITATION", help_heading = "Combiner")]
     pub(crate) upstream: Option<PathBuf>,
-    /// After each run, wait for the upstream server's next one
+    /// After each run, wait for the upstream server's next run
     #[arg(long, help_heading = "Combiner")]
     pub(crate) all_runs: bool,
     /// How a combiner reaches its upstream server
@@ -136,7 +139,7 @@ pub(crate) struct InviteFlags {
     /// Invite combiners, which run `windlass serve --upstream NAME.invite`
     #[arg(long)]
     pub(crate) combiner: bool,
-    /// Directory to write the invitations to [default: the current one]
+    /// Directory to write the invitations to [default: the current directory]
     #[arg(long, value_name = "DIR")]
     pub(crate) out: Option<PathBuf>,
 }
@@ -177,7 +180,8 @@ pub(crate) struct SiteFlags {
     pub(crate) drop_column: Vec<String>,
     /// How to handle missing values in numeric and boolean CSV columns
     ///
-    /// The mean is that of all sites, or that of this site for a column that the study does not standardize.
+    /// The mean is computed over all sites. For a column that the study does not standardize, the mean is
+    /// computed over this site's data only.
     #[arg(long, value_enum, value_name = "POLICY", default_value_t = MissingFlag::Error, conflicts_with = "command")]
     pub(crate) missing: MissingFlag,
     /// Send no feature statistics or validation metrics that cover fewer rows
@@ -191,7 +195,7 @@ pub(crate) struct SiteFlags {
     /// Evaluate each global model without training
     #[arg(long)]
     pub(crate) validate_only: bool,
-    /// After each run, wait for the study's next one, and run the same command again
+    /// After each run, wait for the study's next run, and run the same command again
     #[arg(long)]
     pub(crate) all_runs: bool,
     /// How to reach the server

@@ -7,6 +7,7 @@ use windlass_common::codec::Codec;
 use windlass_common::duration;
 use windlass_common::metric::Metric;
 use windlass_common::optimizer::Optimizer;
+use windlass_common::plan::Codecs;
 use windlass_common::plan::{Cadence, StalenessScaling};
 use windlass_common::schedule::ScheduleShape;
 use windlass_runs::ModeName;
@@ -67,7 +68,7 @@ pub(crate) struct ModeFlags {
     #[arg(long = "mode", id = "mode", value_name = "MODE", value_enum, default_value_t = ModeName::Sync,
           hide_possible_values = true, verbatim_doc_comment)]
     pub(crate) name: ModeName,
-    /// Steps that a worker may be ahead of the slowest in ssp, or inf [default: 4]
+    /// Steps that a worker may be ahead of the slowest worker in ssp, or inf [default: 4]
     #[arg(long, value_name = "STEPS")]
     pub(crate) staleness: Option<OrInf<u64>>,
     /// Number of slowest workers whose gradients sync drops in each step [default: 0]
@@ -79,11 +80,13 @@ pub(crate) struct ModeFlags {
     /// How to correct stale pushes [default: look-ahead in async and ssp, polynomial in fedbuff and fedasync]
     ///
     /// With look-ahead, each worker runs the optimizer, shortens the steps that have momentum, and keeps the servers
-    /// slightly ahead. It is the default for scripts that run their own optimizer, and for built-in dense models with
-    /// momentum or Adam. Otherwise the default is none, which applies every push at full size.
+    /// slightly ahead. Look-ahead is the default for scripts that run their own optimizer, and for built-in
+    /// dense models with momentum or Adam. Otherwise the default is none, which applies every push at full
+    /// size.
     ///
-    /// For a push with staleness t, inverse divides the learning rate by max(1, t). polynomial:E multiplies it
-    /// by (1 + t)^-E, where E defaults to 0.5. hinge:A:B divides it by A (t - B) + 1 once t exceeds B.
+    /// For a push with staleness t, inverse divides the learning rate by max(1, t). polynomial:E multiplies
+    /// the learning rate by (1 + t)^-E, where E defaults to 0.5. hinge:A:B divides the learning rate by
+    /// A (t - B) + 1 once t exceeds B.
     #[arg(long, value_name = "RULE")]
     pub(crate) staleness_scaling: Option<StalenessScaling>,
     /// Strength of delay compensation (DC-ASGD) in async and ssp [default: none]
@@ -94,21 +97,22 @@ pub(crate) struct ModeFlags {
     pub(crate) compensate: Option<f32>,
     /// Set to 2 to overlap communication with the next step [default: 1]
     ///
-    /// With 1, a worker waits for new parameters after each push. With 2, it starts its next step at once, using
-    /// parameters that are one push older. This requires async, ssp with a staleness of at least 1, or
-    /// --sync-every.
+    /// With 1, a worker waits for new parameters after each push. With 2, the worker starts its next step at
+    /// once, using parameters that are one push older. A value of 2 requires async, ssp with a staleness of
+    /// at least 1, or --sync-every.
     #[arg(long, value_name = "N")]
     pub(crate) in_flight: Option<u32>,
     /// Local steps, or time such as 60s, between synchronizations of a script [default: every step]
     ///
-    /// Workers push the change in their parameters, and the servers apply it with --optimizer and --lr as the
-    /// outer optimizer. In federated modes, the default is one epoch.
+    /// Workers push the change in their parameters, and the servers apply that change with the outer
+    /// optimizer, which --optimizer and --lr configure. In federated modes, the default is one epoch.
     #[arg(long, value_name = "STEPS|TIME", value_parser = values::sync_interval)]
     pub(crate) sync_every: Option<Cadence>,
     /// Let the fast workers of a script take more of each epoch, in async
     ///
-    /// Each worker claims the epoch's next batch when it needs one, so its number of steps varies. This requires a
-    /// PyTorch DataLoader over the whole dataset. The workers of built-in models always share the work by speed.
+    /// Whenever a worker needs a batch, it claims the next batch of the epoch, so the number of steps per
+    /// worker varies. This flag requires a PyTorch DataLoader over the whole dataset. The workers of built-in
+    /// models always share the work by speed.
     #[arg(long)]
     pub(crate) balance: bool,
 }
@@ -124,15 +128,15 @@ pub(crate) struct ClusterFlags {
     pub(crate) processes: ProcessFlags,
     /// Number of parameter servers [default: 2]
     ///
-    /// With --hosts or under a scheduler, the default is one server per node. A small model gets
-    /// fewer.
+    /// With --hosts or under a scheduler, the default is one server per node. A small model gets fewer
+    /// servers.
     #[arg(long, value_name = "N")]
     pub(crate) servers: Option<u32>,
     /// Shards per server, each with its own thread [default: 1 to 8]
     ///
     /// A worker pushes to the shards of a server one after another, and receives their replies meanwhile. By default,
-    /// a server has one shard for each MiB of its parameters, up to 8. A script that averages its gradients or opens a
-    /// process group gets one.
+    /// a server has one shard for each MiB of its parameters, up to 8. For a script that averages its
+    /// gradients or opens a process group, the default is one shard per server.
     #[arg(long, value_name = "N")]
     pub(crate) shards_per_server: Option<u32>,
     /// Standby copies of each shard on another server, for failover without losing steps: 0 or 1
@@ -154,19 +158,19 @@ pub(crate) struct ClusterFlags {
     pub(crate) workers_max: Option<u32>,
     /// How long to wait for all servers and workers at the start
     ///
-    /// The time in which a script loads its model and data counts toward --stall-timeout instead.
+    /// The time that a script spends loading its model and data counts toward --stall-timeout instead.
     #[arg(long, value_name = "TIME", default_value = "60s",
           value_parser = duration::parse_timeout)]
     pub(crate) join_timeout: u64,
     /// How long to wait for a lost worker to return
     ///
-    /// With elastic membership, how long to wait for any worker once none is left.
+    /// With elastic membership, this is how long to wait for any worker to join once no workers are left.
     #[arg(long, value_name = "TIME", default_value = "30s",
           value_parser = duration::parse_timeout)]
     pub(crate) rejoin_timeout: u64,
     /// Time without a heartbeat after which a worker counts as unresponsive
     ///
-    /// With elastic membership, the run then continues without it.
+    /// With elastic membership, the run then continues without that worker.
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = duration::parse_timeout)]
     pub(crate) lease: u64,
     /// How long a worker may block the others without completing a step, or while it loads its data
@@ -179,7 +183,7 @@ pub(crate) struct ClusterFlags {
 pub(crate) enum MembershipFlag {
     /// The set of workers never changes; a worker that dies is restarted
     Fixed,
-    /// Workers join and leave at any time; training continues with those present
+    /// Workers join and leave at any time; training continues with the workers present
     Elastic,
 }
 
@@ -200,30 +204,33 @@ pub(crate) struct OptimizationFlags {
     /// Learning rate [default: by optimizer and mode]
     ///
     /// This is the peak learning rate on the servers. The default is 0.1 for sgd and 0.01 for momentum and
-    /// nesterov, times the number of gradients averaged per step (at most 4). It is 0.01 for adagrad, 0.001 for
-    /// rmsprop, adam and adamw, and 0.03 for fedadagrad, fedadam and fedyogi.
+    /// nesterov. For these three optimizers, the default is multiplied by the number of gradients averaged
+    /// per step, up to a factor of 4. The default is 0.01 for adagrad, 0.001 for rmsprop, adam and adamw, and
+    /// 0.03 for fedadagrad, fedadam and fedyogi.
     ///
     /// In federated modes, --local-lr sets the clients' learning rate. The server's default is 1 in fedavg and
-    /// fedbuff. In fedasync it is the mixing weight, with a default of 0.6.
+    /// fedbuff. In fedasync, --lr is the mixing weight, with a default of 0.6.
     ///
-    /// A script sets its own learning rate. This flag then only applies with --sync-every or in federated modes.
+    /// A script sets its own learning rate. For a script, this flag applies only with --sync-every or in
+    /// federated modes.
     #[arg(long, allow_negative_numbers = true, value_name = "LR")]
     pub(crate) lr: Option<LearningRate>,
     /// sgd, momentum, adam, adamw, ...
     ///
-    /// Also nesterov, adagrad, ftrl, rmsprop, fedadagrad, fedadam, fedyogi and delayed. Hyperparameters follow a
-    /// colon: adam:beta1=0.9,epsilon=1e-8.
+    /// The other optimizers are nesterov, adagrad, ftrl, rmsprop, fedadagrad, fedadam, fedyogi and delayed.
+    /// Hyperparameters follow a colon: adam:beta1=0.9,epsilon=1e-8.
     #[arg(long, value_name = "NAME", default_value = "sgd")]
     pub(crate) optimizer: Optimizer,
     /// Weight decay [default: 0; adamw: 0.01]
     ///
-    /// adamw decouples it from the gradient. fedadagrad, fedadam and fedyogi do not support it.
+    /// adamw decouples the weight decay from the gradient. fedadagrad, fedadam and fedyogi do not support
+    /// weight decay.
     #[arg(long, allow_negative_numbers = true, value_name = "DECAY")]
     pub(crate) weight_decay: Option<f64>,
     /// Learning rate schedule after warmup [default: cosine; federated: constant]
     ///
-    /// One of constant, cosine (to 1% of the peak), cosine:FRACTION, step (a tenth at 50% and 75% of the run)
-    /// or step:AT,AT:FACTOR.
+    /// One of constant, cosine, cosine:FRACTION, step or step:AT,AT:FACTOR. cosine lowers the learning rate
+    /// to 1% of its peak. step multiplies the learning rate by a tenth at 50% of the run, and again at 75%.
     #[arg(long, value_name = "SHAPE")]
     pub(crate) schedule: Option<ScheduleShape>,
     /// Fraction of the run over which the learning rate rises to its peak [default: 0.03; federated: 0]
@@ -234,16 +241,24 @@ pub(crate) struct OptimizationFlags {
     pub(crate) seed: u64,
     /// Examples between evaluations, or rounds in fedavg [default: one epoch; one round]
     ///
-    /// If the run is shorter than this, only the final model is evaluated.
+    /// If the run is shorter than this interval, only the final model is evaluated.
     #[arg(long, value_name = "N")]
     pub(crate) evaluate_every: Option<u64>,
     /// accuracy, logloss, auc, rmse, or a script's own
     ///
-    /// This metric decides the best model, --target and --lr auto. The default is rmse for a regression and for mf, auc
-    /// for logistic and fm with two classes, and otherwise accuracy. If the name of a script's metric does not
-    /// tell whether higher is better, append :max or :min, as in bleu:max.
+    /// This metric selects the best model, and is also used by --target and --lr auto. The default is rmse
+    /// for a regression and for mf, auc for logistic and fm with two classes, and otherwise accuracy. If the
+    /// name of a script's metric does not indicate whether higher is better, append :max or :min, as in
+    /// bleu:max.
     #[arg(long, value_name = "NAME")]
     pub(crate) metric: Option<Metric>,
+}
+
+impl CompressionFlags {
+    /// The codecs that the flags specify.
+    pub(crate) fn codecs(&self) -> Codecs {
+        Codecs { push: self.push_codec, pull: self.pull_codec }
+    }
 }
 
 /// How gradients and parameters are sent.
@@ -252,16 +267,17 @@ pub(crate) struct OptimizationFlags {
 pub(crate) struct CompressionFlags {
     /// Compression of the gradients or updates that workers push
     ///
-    /// One of f32, bf16, f16, int8, int8-stochastic, int4, sign, topk:FRACTION (such as topk:1%) or factors.
-    /// int8, int4, sign and topk use error feedback. factors is lossless: it sends the two matrices whose
-    /// product is the gradient, which reveals the training examples to the servers.
-    #[arg(long, value_name = "CODEC", default_value_t = Codec::F32)]
+    /// One of native, f32, bf16, f16, int8, int8-stochastic, int4, sign, topk:FRACTION (such as topk:1%) or
+    /// factors. native sends a bfloat16 or float16 tensor in that type, and any other tensor as f32. int8, int4,
+    /// sign and topk use error feedback. factors is lossless: it sends the two matrices whose product is the
+    /// gradient. These matrices reveal the training examples to the servers.
+    #[arg(long, value_name = "CODEC", default_value_t = Codec::Native)]
     pub(crate) push_codec: Codec,
     /// Compression of the parameters that workers pull
     ///
-    /// One of f32, bf16, f16, int8, int4 or topk:FRACTION (at least 1.5625%). int4 and topk send the change
-    /// since the last pull. Servers always store and evaluate f32.
-    #[arg(long, value_name = "CODEC", default_value_t = Codec::F32)]
+    /// One of native, f32, bf16, f16, int8, int4 or topk:FRACTION (at least 1.5625%). int4 and topk send the
+    /// change since the last pull. Servers always store and evaluate f32.
+    #[arg(long, value_name = "CODEC", default_value_t = Codec::Native)]
     pub(crate) pull_codec: Codec,
     /// Do not overlap communication with computation layer by layer; the result is the same
     #[arg(long)]
@@ -269,7 +285,8 @@ pub(crate) struct CompressionFlags {
     /// In asynchronous modes, send a PyTorch script's gradients during its backward pass
     ///
     /// Each backward() must be followed directly by optimizer.step(), without accumulation, clipping or scaling.
-    /// `compare` does this by default if the script allows it. For other scripts, use --in-flight 2.
+    /// `compare` enables this flag by default for scripts that support it. For other scripts, use
+    /// --in-flight 2.
     #[arg(long, conflicts_with = "no_overlap")]
     pub(crate) overlap: bool,
 }

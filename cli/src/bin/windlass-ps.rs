@@ -22,8 +22,8 @@ const PORT_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Run one parameter server, which holds a part of the model and applies the workers' pushes
 ///
-/// Server 0 coordinates the run and needs --plan. Every other server needs --coordinator. If you pass both, all
-/// servers can use the same command. They may start in any order.
+/// Server 0 coordinates the run and needs --plan. Every other server needs --coordinator. If you pass both
+/// flags, all servers can use the same command. The servers may start in any order.
 #[derive(Debug, Parser)]
 #[command(name = "windlass-ps", version, long_version = env!("WINDLASS_VERSION"), max_term_width = 110, after_long_help = exit::HELP)]
 struct Flags {
@@ -43,7 +43,7 @@ struct Flags {
     /// Port 0 picks a free port. The first line of output reports the address.
     #[arg(long, value_name = "HOST:PORT", default_value = "0.0.0.0:7171", value_parser = windlass_process::listen_address)]
     listen: SocketAddr,
-    /// Number of consecutive ports to try, if that of --listen is in use
+    /// Number of consecutive ports to try, if the port of --listen is in use
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..))]
     ports: u16,
     /// Address at which workers reach this server [default: its source address and listening port]
@@ -56,8 +56,8 @@ struct Flags {
     run_dir: Option<PathBuf>,
     /// Resume the run in --run-dir from its latest valid checkpoint, on server 0
     ///
-    /// A run without checkpoints starts over. The plan must match the one in --run-dir. Only a plain --resume
-    /// can change the learning rate or the length of the run.
+    /// A run without checkpoints starts over. The plan must match the plan in --run-dir. Only a plain
+    /// --resume can change the learning rate or the length of the run.
     #[arg(long, value_name = "WHEN", value_enum, num_args = 0..=1, require_equals = true,
           default_missing_value = "begun", requires = "plan")]
     resume: Option<ResumeWhen>,

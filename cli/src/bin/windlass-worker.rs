@@ -21,7 +21,7 @@ use windlass_worker::training::{TrainingOptions, train_and_fetch, train_as_site}
 
 /// Run one worker, which trains a built-in model on its partition of the data
 ///
-/// The worker receives the plan from server 0, and may start before it.
+/// The worker receives the plan from server 0, and may start before that server.
 #[derive(Debug, Parser)]
 #[command(name = "windlass-worker", version, long_version = env!("WINDLASS_VERSION"), max_term_width = 110, after_long_help = exit::HELP)]
 struct Flags {
