@@ -14,7 +14,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 from ._runtime import _private_files, _torchrun
-from ._runtime._imports import after_import
+from ._runtime._imports import after_import, before_import
 from ._runtime._launcher import Launcher, is_alone, launcher
 from ._session import session
 from ._state import _random
@@ -23,6 +23,9 @@ if TYPE_CHECKING:
     from .torch._drivers._automatic import Automatic
 
 _USAGE = "usage: python -m windlass (SCRIPT | -m MODULE) [ARGUMENT]..."
+# The adapter patches modules of these libraries, so it must not be imported while one of those is running.
+_PYTORCH_LIBRARIES = ("accelerate", "datasets", "lightning", "pytorch_lightning", "transformers")
+_automatic: "Automatic | None" = None
 
 
 def main() -> None:
@@ -33,7 +36,8 @@ def main() -> None:
     link = None if _torchrun.is_inside_torchrun() else launcher()
     if link is not None:
         _torchrun.set_variables(link)
-    automatic = None if is_alone() or importlib.util.find_spec("torch") is None else _install(link)
+    if not is_alone() and importlib.util.find_spec("torch") is not None:
+        _await_pytorch(link)
     if link is not None and not _torchrun.expects_process_group():
         after_import("keras", _share_fits)
         after_import("tensorflow", _random.seed_tensorflow)
@@ -46,8 +50,8 @@ def main() -> None:
         if link is not None and link.is_site and "world size" in str(error):
             error.add_note("hint: a site has one process, unless you pass `--nproc-per-worker N`")
         raise
-    if automatic is not None:
-        automatic.after_script()
+    if _automatic is not None:
+        _automatic.after_script()
 
 
 def _run_script() -> None:
@@ -65,19 +69,32 @@ def _share_fits(keras: ModuleType) -> None:
 
     @functools.wraps(original)
     def fit(*args: Any, **kwargs: Any) -> Any:
-        from .keras import _automatic
+        from .keras._automatic import fit
 
-        return _automatic.fit(original, *args, **kwargs)
+        return fit(original, *args, **kwargs)
 
     keras.Model.fit = fit
 
 
-def _install(link: Launcher | None) -> "Automatic | None":
+def _await_pytorch(link: Launcher | None) -> None:
+    """PyTorch takes seconds and hundreds of megabytes to import, and a Keras script may not need it."""
+
+    def import_adapter(_: ModuleType) -> None:
+        importlib.import_module("windlass.torch")
+
+    after_import("windlass.torch", lambda _: _install(link))
+    after_import("torch", import_adapter)
+    for library in _PYTORCH_LIBRARIES:
+        before_import(library, import_adapter)
+
+
+def _install(link: Launcher | None) -> None:
+    global _automatic
     import torch
 
     from .torch._drivers._automatic import Automatic
 
-    automatic = None if _torchrun.expects_process_group() else session.activate(Automatic)
+    _automatic = automatic = None if _torchrun.expects_process_group() else session.activate(Automatic)
 
     def before_process_group() -> None:
         _private_files.end()
@@ -95,7 +112,6 @@ def _install(link: Launcher | None) -> "Automatic | None":
         from .torch import _distributed
 
         _distributed.substitute_backends(before_process_group)
-    return automatic
 
 
 def _lacks_gpus(link: Launcher) -> bool:

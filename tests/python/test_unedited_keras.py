@@ -129,3 +129,12 @@ def test_one_command_compares_one_two_and_three_hosts(workspace):
     rows = json.loads((network.home / "out/report.json").read_text())["modes"]
     assert sorted({row["workers"] for row in rows}) == [1, 2, len(VMS)]
     assert [row["runs"][0]["examples_applied"] for row in rows] == [240] * 9
+
+
+@requires("jax", "torch")
+def test_a_script_without_pytorch_does_not_import_it(workspace):
+    workspace.write("import sys, jax\nprint('imported:', 'torch' in sys.modules)")
+    assert (
+        "imported: False"
+        in workspace.run("windlass", "train", "--workers", 1, "--", *UNEDITED, code=None).stdout
+    )
