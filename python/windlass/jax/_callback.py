@@ -7,9 +7,9 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.experimental import io_callback
 
 from .._errors import refused
+from .._runtime._jax_callback import call_in_order
 from .._state._objects import put_like
 
 # Newer versions have `reshard`, and build pmap on shard_map.
@@ -21,7 +21,7 @@ OnHost = Callable[[Any, list[Any]], list[Any]]
 def through_host(function: OnHost, examples: Any, leaves: list[Any]) -> list[Any]:
     """Returns the results of `function`, which are sharded like the leaves."""
     if jax.device_count() == 1:
-        return list(io_callback(function, _shapes(leaves), examples, leaves, ordered=True))
+        return list(call_in_order(function, leaves, examples))
     if _runs_per_device():
         raise refused(
             "windlass.jax.average() cannot be called under jax.pmap or shard_map, which would run it once "
@@ -37,7 +37,7 @@ def through_host(function: OnHost, examples: Any, leaves: list[Any]) -> list[Any
 
 @functools.partial(jax.jit, static_argnums=0)
 def _call_sharded(function: OnHost, examples: Any, leaves: list[Any]) -> list[Any]:
-    results = io_callback(function, _shapes(leaves), examples, leaves, ordered=True)
+    results = call_in_order(function, leaves, examples)
     return [_shard_like(result, leaf) for result, leaf in zip(results, leaves, strict=True)]
 
 
@@ -51,10 +51,6 @@ def _shard_like(result: Any, leaf: Any) -> Any:
             result = jax.lax.with_sharding_constraint(result, whole)  # type: ignore[no-untyped-call]
     # This computes nothing, but passes on a sharding that the compiler has chosen.
     return jnp.where(True, result, leaf)
-
-
-def _shapes(leaves: list[Any]) -> list[Any]:
-    return [jax.ShapeDtypeStruct(leaf.shape, leaf.dtype) for leaf in leaves]  # type: ignore[no-untyped-call]
 
 
 def _is_traced(value: Any) -> bool:
