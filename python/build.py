@@ -1,9 +1,10 @@
-"""Hatch build hook that adds the extension module, the programs and their license notices to the wheel.
+"""Hatch hooks that add the extension module, the programs and their license notices to the wheel.
 
-By default the hook runs `cargo build`. Two environment variables change that:
+By default the build hook runs `cargo build`. Environment variables change what is built:
 
 - `WINDLASS_BUILD_GLIBC=2.28` links against that glibc version with cargo-zigbuild (see scripts/wheel.sh).
 - `WINDLASS_BUILD_PREBUILT=DIRECTORY` packages the files in that directory and compiles nothing.
+- `WINDLASS_BUILD_MANUAL=URL` makes the package's page link to the manual at that address.
 """
 
 import json
@@ -19,6 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
+from hatchling.metadata.plugin.interface import MetadataHookInterface
 
 PROGRAMS = ("windlass", "windlass-ps", "windlass-worker")
 PACKAGES = ("windlass", "windlass-python")
@@ -31,6 +33,15 @@ NOTICES_INTRODUCTION = """\
 The programs and the extension module of Windlass contain code from the crates below, and from the Rust
 standard library (MIT OR Apache-2.0, copyright The Rust Project Contributors).
 """
+
+
+class ManualLinkHook(MetadataHookInterface):
+    """Links to the manual, whose address depends on the repository that publishes it."""
+
+    def update(self, metadata: dict[str, Any]) -> None:
+        """Sets the project's URLs."""
+        manual = os.environ.get("WINDLASS_BUILD_MANUAL")
+        metadata["urls"] = {"Documentation": manual} if manual else {}
 
 
 class RustBuildHook(BuildHookInterface[Any]):
@@ -91,7 +102,9 @@ def cargo_build(root: str, glibc: str | None) -> Path:
     """Builds the module and the programs, and returns the directory that contains them."""
     build = ["zigbuild", f"--target={platform.machine()}-unknown-linux-gnu.{glibc}"] if glibc else ["build"]
     packages = [f"--package={name}" for name in PACKAGES]
-    output = cargo(root, *build, "--release", *packages, "--message-format=json-render-diagnostics")
+    # The profile keeps symbols for profilers. Changing it for all packages would rebuild them.
+    strip = [f"--config=profile.release.package.{name}.strip=true" for name in PACKAGES]
+    output = cargo(root, *build, "--release", *packages, *strip, "--message-format=json-render-diagnostics")
     # Cargo reports where it wrote each program, which depends on the user's target directory and triple.
     messages = (json.loads(line) for line in output.splitlines() if line.startswith(b"{"))
     return next(Path(message["executable"]).parent for message in messages if message.get("executable"))

@@ -3,7 +3,8 @@
 Install scripts/site-requirements.txt, and run `python scripts/build_site.py`.
 
 The pages link to examples and source files by relative paths, which work in a clone. On the site, each
-such file becomes a page under repository/.
+such file becomes a page under repository/. A release publishes the site together with the wheels, so the site
+also shows the passages about the package index, which the pages hide in `<!-- site only` comments.
 """
 
 import os
@@ -20,6 +21,7 @@ DOCS = ROOT / "docs"
 SOURCES = ROOT / "target/site-sources"
 # The path of a relative link or image, without its anchor.
 LINK = re.compile(r"(?<=\]\()[^)#:\s]+(?=[)#])")
+SITE_ONLY = re.compile(r"^<!-- site only\n(.*?)^-->\n", re.MULTILINE | re.DOTALL)
 # Source files would crowd the guides out of the search results.
 NOT_SEARCHED = "---\nsearch: {exclude: true}\n---\n"
 
@@ -67,7 +69,9 @@ def markdown(source: Path) -> str:
         names = sorted(file.name for file in source.iterdir() if file.is_file())
         return heading + "".join(f"- [{name}]({name})\n" for name in names)
     text = source.read_text(encoding="utf-8")
-    return text if source.suffix == ".md" else f"{heading}~~~~{source.suffix.lstrip('.')}\n{text}~~~~\n"
+    if source.suffix == ".md":
+        return SITE_ONLY.sub(r"\1", text)
+    return f"{heading}~~~~{source.suffix.lstrip('.')}\n{text}~~~~\n"
 
 
 if __name__ == "__main__":

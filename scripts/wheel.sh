@@ -19,7 +19,7 @@ export PATH="$tools/bin:$PATH"
 unset WINDLASS_BUILD_PREBUILT
 # The release profile saves compile time on some crates. A wheel is built once, so it optimizes them all. Cargo adds
 # these flags to those in .cargo/config.toml, unless RUSTFLAGS replaces both.
-export CARGO_BUILD_RUSTFLAGS="-C opt-level=3 -C strip=symbols"
+export CARGO_BUILD_RUSTFLAGS="-C opt-level=3"
 unset RUSTFLAGS
 
 if [ "$(uname -s)" = Linux ]; then

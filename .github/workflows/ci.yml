@@ -26,7 +26,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           # The first parent of a pull request's merge commit is its base.
           fetch-depth: 2
@@ -44,12 +44,15 @@ jobs:
     runs-on: ${{ matrix.os }}
     timeout-minutes: 90
     steps:
-      - uses: actions/checkout@v5
-      - uses: actions/setup-python@v6
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v7
         with:
           python-version: "3.11"
       - run: rustup toolchain install 1.100 --profile minimal && rustup default 1.100
       - run: scripts/wheel.sh
+        env:
+          # The release workflow publishes the site there.
+          WINDLASS_BUILD_MANUAL: https://${{ github.repository_owner }}.github.io/${{ github.event.repository.name }}/
       - name: Train with the installed wheel
         working-directory: ${{ runner.temp }}
         run: |
@@ -71,6 +74,6 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
       - run: docker build --tag windlass .
       - run: docker run --rm windlass windlass train --model softmax --epochs 1

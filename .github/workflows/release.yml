@@ -13,7 +13,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 5
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
       - name: Check that the manifest and the changelog have the tag's version
         run: |
           grep -xF "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
@@ -33,7 +33,7 @@ jobs:
       # The package index trusts this workflow's identity, so there is no token to store.
       id-token: write
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
       - uses: actions/download-artifact@v8
         with:
           pattern: dist-*
@@ -59,8 +59,8 @@ jobs:
       pages: write
       id-token: write
     steps:
-      - uses: actions/checkout@v5
-      - uses: actions/setup-python@v6
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v7
         with:
           python-version: "3.11"
       - run: pip install --requirement scripts/site-requirements.txt && python scripts/build_site.py

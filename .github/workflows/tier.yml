@@ -24,7 +24,7 @@ jobs:
       image: rust:1.100-bookworm
       options: --privileged --init
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           # The part `upgrade` builds a released commit.
           fetch-depth: 0
@@ -38,7 +38,7 @@ jobs:
       - if: contains(matrix.part, 'arm')
         run: apt-get install -q -y --no-install-recommends qemu-user libc6-arm64-cross
       # With micromamba, the test script installs a CPU-only PyTorch, which is several gigabytes smaller.
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none

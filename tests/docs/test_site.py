@@ -20,6 +20,7 @@ def test_the_site_has_every_page_and_the_files_that_they_link_to():
     assert result.returncode == 0, result.stdout + result.stderr
     site, docs = manual.ROOT / "target/site", manual.ROOT / "docs"
     assert "DataLoader" in (site / "repository/examples/pytorch/train.py.html").read_text()
+    assert 'id="from-pypi"' in (site / "guides/installation.html").read_text()
 
     items = json.loads((site / "search.json").read_text())["items"]
     searched = {item["location"].partition("#")[0] for item in items}

@@ -71,10 +71,25 @@ def test_a_source_install_includes_object_stores_and_packages_what_cargo_built(t
     assert result.returncode == 0, result.stderr
     arguments = cargo.with_suffix(".arguments").read_text().split()
     features = "--features=windlass/object-store,windlass/parquet"
-    assert {"build", "--release", "--locked", features} <= set(arguments)
+    strip = {
+        f"--config=profile.release.package.{name}.strip=true" for name in ("windlass", "windlass-python")
+    }
+    assert {"build", "--release", "--locked", features, *strip} <= set(arguments)
     (wheel,) = tmp_path.glob("*.whl")
     assert zipfile.Path(wheel, "windlass/_windlass.abi3.so").read_text().startswith("lib_windlass.")
     assert "manylinux" not in wheel.name, "only auditwheel may grant that tag"
+
+
+@pytest.mark.parametrize("manual", ["", "https://example.org/windlass/"])
+def test_the_package_links_to_the_manual_if_it_has_an_address(tmp_path, artifacts, manual):
+    result = build(
+        ROOT, "wheel", tmp_path, WINDLASS_BUILD_PREBUILT=str(artifacts), WINDLASS_BUILD_MANUAL=manual
+    )
+    assert result.returncode == 0, result.stderr
+    (wheel,) = tmp_path.glob("*.whl")
+    (metadata,) = zipfile.Path(wheel).glob("*.dist-info/METADATA")
+    links = [line for line in metadata.read_text().splitlines() if line.startswith("Project-URL")]
+    assert links == ([f"Project-URL: Documentation, {manual}"] if manual else [])
 
 
 def test_a_missing_rust_toolchain_is_reported(tmp_path):
