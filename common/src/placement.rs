@@ -11,6 +11,7 @@
 
 use std::ops::Range;
 
+use crate::codec::Precision;
 use crate::ids::{ShardId, VariableId};
 use crate::layout::Layout;
 use crate::wire::PayloadSlice;
@@ -62,6 +63,8 @@ pub struct Placement {
     buckets: u32,
     /// For each variable, whether it is sent as float32 with any codec. It is empty if none is.
     is_exact: Vec<bool>,
+    /// The precision of each variable. It is empty if all are float32.
+    precisions: Vec<Precision>,
 }
 
 /// The part of a variable that lies in one bucket.
@@ -133,13 +136,13 @@ impl Placement {
                 from..slices.partition_point(|s| s.shard.0 <= shard)
             })
             .collect();
-        Ok(Self { slices, ranges, buckets, is_exact: Vec::new() })
+        Ok(Self { slices, ranges, buckets, is_exact: Vec::new(), precisions: Vec::new() })
     }
 
-    /// Marks the variables that are sent as float32 with any codec.
+    /// Specifies which variables are sent as float32 with any codec, and the precision of each.
     #[must_use]
-    pub fn with_exact_variables(self, is_exact: Vec<bool>) -> Self {
-        Self { is_exact, ..self }
+    pub fn with_formats(self, is_exact: Vec<bool>, precisions: Vec<Precision>) -> Self {
+        Self { is_exact, precisions, ..self }
     }
 
     /// Describes the slice with this number for a payload.
@@ -148,7 +151,19 @@ impl Placement {
     /// If there is no such slice.
     pub fn part(&self, slice: u32) -> PayloadSlice {
         let Slice { variable, len, .. } = self.slices[slice as usize];
-        PayloadSlice { slice, elements: len, is_exact: self.is_exact.get(variable.index()) == Some(&true) }
+        let is_exact = self.is_exact.get(variable.index()) == Some(&true);
+        PayloadSlice {
+            slice,
+            elements: len,
+            is_exact,
+            precision: Precision::at(&self.precisions, variable.index()),
+        }
+    }
+
+    /// Describes all slices of a shard for a payload.
+    pub fn parts_of(&self, shard: ShardId) -> Vec<PayloadSlice> {
+        let all = (0_u32..).zip(&self.slices);
+        all.filter(|(_, slice)| slice.shard == shard).map(|(number, _)| self.part(number)).collect()
     }
 
     /// The number of buckets. Shard `n` holds a part of bucket `n % buckets`, and bucket 0 has the first variables.

@@ -3,7 +3,9 @@
 use numpy::{PyArray1, PyArrayMethods, PyReadonlyArray1, PyReadwriteArray1};
 use parking_lot::Mutex;
 use pyo3::prelude::*;
+use pyo3::pybacked::PyBackedStr;
 use pyo3::types::PyBytes;
+use windlass_common::codec::Precision;
 use windlass_common::ids::{GroupId, WorkerId};
 use windlass_common::wire::{self, CallWork, OnFinished};
 use windlass_worker::client::{ClientError, Compressor, Gathered, InPlace, InPlaceReduce, Piece, Reduce};
@@ -36,8 +38,9 @@ impl Client {
     }
 
     /// Writes the weighted mean of all workers' concatenated pieces to `out`, which may overlap them. Returns the notes
-    /// by rank, and the signals. `work` is the examples, their loss, and whether the call completes a step.
-    #[pyo3(signature = (pieces, out, weight, tag, note=&[][..], is_gradient=false, work=None))]
+    /// by rank, and the signals. `work` is the examples, their loss, and whether the call completes a step. `dtypes`
+    /// names the type in which the script has each piece of a gradient.
+    #[pyo3(signature = (pieces, out, weight, tag, note=&[][..], is_gradient=false, work=None, dtypes=Vec::new()))]
     #[expect(clippy::too_many_arguments, reason = "this is the Python signature")]
     fn reduce<'py>(
         &self,
@@ -49,6 +52,7 @@ impl Client {
         note: &[u8],
         is_gradient: bool,
         work: Option<(u32, f32, bool)>,
+        dtypes: Vec<PyBackedStr>,
     ) -> PyResult<(ByRank<'py>, u8)> {
         let mut copies = Vec::new();
         if out.try_readwrite().is_err() {
@@ -58,25 +62,29 @@ impl Client {
         let borrowed = pieces.iter().map(|piece| piece.as_slice()).collect::<Result<Vec<_>, _>>()?;
         let pieces = Vec::from_iter(borrowed.into_iter().chain(copies.iter().map(Vec::as_slice)));
         let work = work.map(|(examples, loss, is_step)| CallWork { examples, loss, is_step });
-        let (input, out) = (Reduce { pieces: &pieces, weight, note, is_gradient, work }, out.as_slice_mut()?);
+        let precisions = &precisions_of(&dtypes);
+        let (input, out) =
+            (Reduce { pieces: &pieces, precisions, weight, note, is_gradient, work }, out.as_slice_mut()?);
         let gathered =
             self.call(py, |joined| joined.wait(&self.pace, work, |client| client.reduce(input, out, tag)))?;
         Ok(self.by_rank(py, gathered))
     }
 
-    /// Begins a `reduce` of gradients of these lengths that overwrites them with their mean. Until `finish_reduce`,
+    /// Begins a `reduce` of gradients of these lengths and types that overwrites them with their mean. Until `finish_reduce`,
     /// only `send_gradients` may be called.
     fn begin_reduce(
         &self,
         py: Python<'_>,
         lengths: Vec<usize>,
+        dtypes: Vec<PyBackedStr>,
         weight: f64,
         tag: &str,
         work: Option<(u32, f32, bool)>,
     ) -> PyResult<()> {
         let work = work.map(|(examples, loss, is_step)| CallWork { examples, loss, is_step });
+        let input = InPlace { lengths, precisions: precisions_of(&dtypes), weight, work };
         self.call(py, |joined| {
-            joined.reduce = Some((InPlaceReduce::new(InPlace { lengths, weight, work }, tag), work));
+            joined.reduce = Some((InPlaceReduce::new(input, tag), work));
             Ok(())
         })
     }
@@ -144,6 +152,10 @@ impl Client {
         }
         (by_rank, gathered.signals.bits())
     }
+}
+
+fn precisions_of(dtypes: &[PyBackedStr]) -> Vec<Precision> {
+    dtypes.iter().map(|name| Precision::of_dtype(name)).collect()
 }
 
 fn lend(pieces: Vec<PyReadwriteArray1<'_, f32>>) -> PyResult<Vec<Piece>> {

@@ -94,7 +94,14 @@ impl Group {
         tag: &str,
     ) -> PyResult<()> {
         let pieces = gradients.iter().map(|piece| piece.as_slice()).collect::<Result<Vec<_>, _>>()?;
-        let input = Reduce { pieces: &pieces, weight: 1.0, note: &[], is_gradient: true, work: None };
+        let input = Reduce {
+            pieces: &pieces,
+            precisions: &[],
+            weight: 1.0,
+            note: &[],
+            is_gradient: true,
+            work: None,
+        };
         let out = out.as_slice_mut()?;
         self.call(py, |group| group.reduce(input, out, &mut residuals.0.lock(), tag).map(drop))
     }

@@ -1,17 +1,27 @@
 //! Python bindings for the plan of a run, and for its sequence of trainings.
 
 use pyo3::prelude::*;
+use windlass_common::codec::{Codec, Precision};
 use windlass_common::wire::ModelVariable;
 
 use crate::client::Client;
 
 #[pymethods]
 impl Client {
-    /// Starts the run again with these variables: a name, a shape, whether it is a running statistic, and whether it
-    /// is frozen.
-    fn define_model(&self, py: Python<'_>, variables: Vec<(String, Vec<u64>, bool, bool)>) -> PyResult<()> {
-        let variable =
-            |(name, shape, is_statistic, is_frozen)| ModelVariable { name, shape, is_statistic, is_frozen };
+    /// Starts the run again with these variables: a name, a shape, the name of a type, whether it is a running
+    /// statistic, and whether it is frozen.
+    fn define_model(
+        &self,
+        py: Python<'_>,
+        variables: Vec<(String, Vec<u64>, String, bool, bool)>,
+    ) -> PyResult<()> {
+        let variable = |(name, shape, dtype, is_statistic, is_frozen): (_, _, String, _, _)| ModelVariable {
+            name,
+            shape,
+            is_statistic,
+            is_frozen,
+            precision: Precision::of_dtype(&dtype),
+        };
         self.call(py, |joined| joined.client.define_model(variables.into_iter().map(variable).collect()))
     }
 
@@ -37,6 +47,20 @@ impl Client {
             .filter(|&(_, is_one)| is_one && self.plan.mode.mixes_statistics())
             .map(|(i, _)| i)
             .collect()
+    }
+
+    /// For each variable, the name of the type that a pull rounds it to. A name is empty if there is no such type.
+    fn pulled_dtypes(&self) -> Vec<&'static str> {
+        let (model, statistics) = (&self.plan.model, self.plan.model.statistics());
+        let dtype = |index| match self.plan.codecs.pull.for_precision(Precision::at(&model.precisions, index))
+        {
+            _ if statistics.get(index) == Some(&true) => "float32",
+            Codec::F32 => "float32",
+            Codec::Bf16 => "bfloat16",
+            Codec::F16 => "float16",
+            _ => "",
+        };
+        (0..model.variables.len()).map(dtype).collect()
     }
 
     /// The seed in the run's plan.

@@ -62,25 +62,28 @@ def join(
     Args:
         named: The initial parameters by name. Every worker must pass the same names and shapes. A new run
             starts from the parameters of rank 0.
-        examples: The number of examples in one epoch, summed over all workers. It sets how often the model
-            is evaluated, and the length of a federated round. Defaults to the length of the largest dataset
-            passed to `shard`.
-        optimizer: An optimizer for the servers to run, such as `"adam"` or `"adam:beta1=0.8"`. With it, call
-            `Run.push` with gradients. Without it, update the arrays yourself and call `Run.share`.
+        examples: The number of examples in one epoch, summed over all workers. This number determines how
+            often the model is evaluated, and the length of a federated round. Defaults to the length of the
+            largest dataset passed to `shard`.
+        optimizer: An optimizer for the servers to run, such as `"adam"` or `"adam:beta1=0.8"`. If you pass an
+            optimizer, call `Run.push` with gradients. Otherwise, update the arrays yourself and call
+            `Run.share`.
         evaluate: A function that takes the list of arrays and returns an accuracy or a dict of metrics.
-            A separate process calls it during training.
-        validate: In federated modes, a function that takes the list of arrays and returns its metrics on
-            this worker's held-out data, together with the number of examples: `{"accuracy": 0.9}, 500`. It is
-            called on every global model before local training, and on the final one.
+            A separate process calls the function during training.
+        validate: In federated modes, a function that takes the list of arrays and returns the model's metrics
+            on this worker's held-out data, together with the number of examples: `{"accuracy": 0.9}, 500`.
+            The function is called on every global model before local training, and on the final model.
         local: In federated modes, the names of the arrays that stay with this worker, such as
-            `["head*"]`, where `*` matches any text. They are never sent, but its final model has them.
+            `["head*"]`, where `*` matches any text. These arrays are never sent, but this worker's final
+            model includes them.
 
     Returns:
         This worker's handle to the run.
 
     Raises:
-        Refused: If `named` is empty or differs between workers, the previous training is unfinished, or
-            `optimizer` is given with `--sync-every`, in a federated mode or without the launcher.
+        Refused: If `named` is empty or differs between workers, or if the previous training is unfinished.
+            Also raised if `optimizer` is given with `--sync-every`, in a federated mode or without the
+            launcher.
         RunEnded: If the servers cannot be reached.
 
     Example:

@@ -10,8 +10,9 @@ from ._runtime import _names
 def declare(*, classes: Iterable[Any] | None = None, features: Iterable[Any] | None = None) -> None:
     """Names the script's classes and features, so that all sites of a study encode their data alike.
 
-    `windlass describe` records the names. A site that declares other ones, or another order, fails before it
-    sends anything, with an error that lists those of the study. Outside a study, they are not compared.
+    `windlass describe` records the names. If a site declares different names, or the same names in a
+    different order, the site fails before it sends anything. The error lists the names that the study uses.
+    Outside a study, the names are not compared.
 
     Args:
         classes: The name of each label, in the order of the model's outputs.

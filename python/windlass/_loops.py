@@ -82,14 +82,15 @@ def epochs(count: int, state: Iterable[Any] = ()) -> Iterable[int]:
     Args:
         count: The number of epochs.
         state: Other objects that the loop changes, which are saved with each checkpoint and restored in
-            place. They can be dicts, lists, arrays, random number generators, objects with `state_dict` and
-            `load_state_dict`, or objects whose attributes are of these kinds.
+            place. These objects can be dicts, lists, arrays, random number generators, objects with
+            `state_dict` and `load_state_dict`, or objects whose attributes are of these kinds.
 
     Returns:
-        An iterable of integers. It ends early if the run reaches `--target`.
+        An iterable of integers, which ends early if the run reaches `--target`.
 
     Raises:
-        Refused: If an object in `state` cannot be saved, or if the loop is nested in another such loop.
+        Refused: If an object in `state` cannot be saved, or if the loop is nested in another `epochs` or
+            `steps` loop.
 
     Example:
         best = {"loss": math.inf}
@@ -110,10 +111,11 @@ def steps(count: int, state: Iterable[Any] = ()) -> Iterable[int]:
         state: Other objects that the loop changes, as for `epochs`.
 
     Returns:
-        An iterable of integers. It ends early if the run reaches `--target`.
+        An iterable of integers, which ends early if the run reaches `--target`.
 
     Raises:
-        Refused: If an object in `state` cannot be saved, or if the loop is nested in another such loop.
+        Refused: If an object in `state` cannot be saved, or if the loop is nested in another `epochs` or
+            `steps` loop.
 
     Example:
         for step in windlass.steps(10_000):

@@ -16,21 +16,23 @@ from ._strategies.store import weighted, weighted_mean
 def mean(value: Any, weight: float | None = None) -> Any:
     """Returns the weighted mean of a number or an array over all workers.
 
-    Use it for every decision that depends on a worker's own data, such as early stopping, so that all workers
-    decide alike. Every worker must make the same calls. Where workers do not wait for each other, as
-    within an epoch of async, the mean uses each worker's latest value from the same line of the script.
+    Use this function for every decision that depends on a worker's own data, such as early stopping, so that
+    all workers make the same decision. Every worker must make the same calls. Where workers do not wait for
+    each other, as within an epoch of async, the mean uses each worker's latest value from the same line of
+    the script.
 
-    In a study, it pools statistics of the sites' data before training begins, and a site that restarts or
-    comes late gets the same results. Afterward, it warns and returns the site's own value.
+    In a study, calls before training begins pool statistics of the sites' data. A site that restarts or joins
+    late gets the same results. Once training has begun, the function warns and returns the site's own value.
 
     Args:
         value: A number, an array or a tensor.
-        weight: The weight of this worker's value, such as its number of examples. It defaults to 1, but is
-            required before `join`. A site contributes nothing if it is below the site's `--min-rows`.
+        weight: The weight of this worker's value, such as its number of examples. The weight defaults to 1,
+            but is required in calls before `join`. A site contributes nothing if its weight is below the
+            site's `--min-rows`.
 
     Returns:
-        A float for a single number, and otherwise a NumPy array of float64. Without the launcher, this is
-        `value` converted in the same way.
+        A float for a single number, and otherwise a NumPy array of float64. Without the launcher, the result
+        is `value`, converted in the same way.
 
     Raises:
         Refused: If the workers' calls do not match, or if the script has not joined yet under

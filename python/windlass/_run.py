@@ -26,7 +26,7 @@ class _ArrayReplica(Replica):
     def __init__(self, named: Mapping[str, ArrayLike]) -> None:
         self.arrays: Named = {name: np.asarray(array) for name, array in named.items()}
         self._types = {name: (array.shape, array.dtype) for name, array in self.arrays.items()}
-        self.rounds_parameters = any(dtype == np.float16 for _, dtype in self._types.values())
+        self.rounds_parameters = any(name in ("float16", "bfloat16") for name in self.dtypes().values())
 
     def _all_kinds(self) -> dict[str, Kind]:
         return {
@@ -37,6 +37,9 @@ class _ArrayReplica(Replica):
     def read(self, names: Collection[str]) -> Named:
         arrays = {name: self.arrays[name] for name in names}
         return {name: a.astype(np.float32) if a.dtype.kind == "V" else a for name, a in arrays.items()}
+
+    def dtypes(self) -> dict[str, str]:
+        return {name: dtype.name for name, (_, dtype) in self._types.items()}
 
     def write(self, arrays: Mapping[str, NDArray[Any]]) -> None:
         self.arrays |= {name: np.array(array, self._types[name][1]) for name, array in arrays.items()}
@@ -62,7 +65,7 @@ class Run:
     optimizer. Without the launcher, `share` and `finish` return your arrays unchanged.
 
     Attributes:
-        step: The run's step as of the last synchronization. It is above 0 after a restart or resume.
+        step: The run's step as of the last synchronization. The step is above 0 after a restart or resume.
         is_over: Whether the run has ended, for example because it reached `--target`.
 
     Example:
@@ -165,8 +168,8 @@ class Run:
     def share(self, arrays: Sequence[ArrayLike], examples: int, loss: float | None = None) -> Arrays:
         """Sends this worker's update, and returns parameters that include the other workers' updates.
 
-        Call this after every local step. With `--sync-every`, it communicates only when a synchronization is
-        due, and otherwise returns `arrays` unchanged.
+        Call this after every local step. With `--sync-every`, the call communicates only when a
+        synchronization is due, and otherwise returns `arrays` unchanged.
 
         Args:
             arrays: The parameters after the local step, in the order that was passed to `join`.
@@ -269,11 +272,12 @@ class Run:
     def finish(self, arrays: Sequence[ArrayLike] | None = None) -> Arrays:
         """Waits for all workers to finish training, and returns the final parameters.
 
-        If the script exits normally without calling this, it is called automatically.
+        If the script exits normally without calling `finish`, Windlass calls `finish` automatically.
 
         Args:
             arrays: This worker's current parameters, if they have changed since the last call to `share`.
-                Rank 0's are then the result, such as the best parameters that it has seen.
+                The arrays that rank 0 passes then become the final parameters. For example, rank 0 can pass
+                the best parameters that it has seen.
 
         Returns:
             The final parameters, which are identical on every worker.

@@ -253,7 +253,7 @@ def _connect(link: Launcher, replica: Replica, declaration: _Declaration) -> tup
     initial_tables = "a model file" if link.init_from else replica.tables.digest()
     if replica.tables:
         state["tables"] = initial_tables
-    options: dict[str, Any] = {"share": share, "examples": examples}
+    options: dict[str, Any] = {"share": share, "examples": examples, "dtypes": variables.dtypes}
     options |= {"evaluates": evaluate is not None, "validates": validate is not None}
     options["host_bytes"] = replica.host_bytes(runs_optimizer=share != "gradients")._asdict()
     if optimizer is not None:
@@ -392,8 +392,8 @@ def _leave(process: int) -> None:
 def log(**metrics: float) -> None:
     """Reports custom metrics to `windlass top`, TensorBoard (as `train/NAME`) and the run's `events.jsonl`.
 
-    `windlass compare` ranks the modes by the accuracy or the loss that rank 0 logs. This does nothing without
-    the launcher, or before the script has joined.
+    `windlass compare` ranks the modes by the accuracy or the loss that rank 0 logs. `log` does nothing
+    without the launcher, or before the script has joined.
 
     Args:
         **metrics: Numbers by name.

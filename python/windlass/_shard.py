@@ -23,25 +23,25 @@ _arguments = itertools.count()
 def shard(*arrays: Any, labels: Any = None) -> Any:
     """Returns this worker's partition of a dataset.
 
-    The partition depends only on the run's seed, the number of workers and `--partition`. By default it is
-    random. Examples are selected by position, so every worker must pass the same data in the same order.
-    The run fails if they turn out to have shuffled or split it differently.
+    The partition depends only on the run's seed, the number of workers and `--partition`. By default, the
+    partition is random. Examples are selected by position, so every worker must pass the same data in the
+    same order. The run fails if the workers turn out to have shuffled or split the data differently.
 
     Args:
-        *arrays: Data of equal length, such as features and labels. The same rows are taken from each. Each
-            may be an array, a tensor, a pandas object, a list, a sparse matrix, a map-style PyTorch dataset,
-            a `tf.data.Dataset`, a `keras.utils.PyDataset`, or a dict of these. A dataset of batches is
-            partitioned into whole batches.
+        *arrays: Data of equal length, such as features and labels. The same rows are taken from each
+            argument. An argument may be an array, a tensor, a pandas object, a list, a sparse matrix, a
+            map-style PyTorch dataset, a `tf.data.Dataset`, a `keras.utils.PyDataset`, or a dict of such
+            objects. A dataset of batches is partitioned into whole batches.
         labels: One class per example, for a `--partition` that depends on labels. Defaults to the dataset's
             `targets`, or else to the second array.
 
     Returns:
-        A tuple with this worker's rows of each argument, or just the rows if you pass one. With a single
-        worker, the arguments are returned unchanged.
+        A tuple with this worker's rows of each argument, or just the rows if you pass one argument. With a
+        single worker, the arguments are returned unchanged.
 
     Raises:
         Refused: If the arguments differ in length or cannot be indexed, or if `--partition` needs labels and
-            there are none.
+            no labels are available.
 
     Example:
         x_train, y_train = windlass.shard(x_train, y_train)

@@ -1,7 +1,7 @@
 """Training on a Ray cluster whose nodes share a directory.
 
-Each worker is an actor that runs `windlass join`. If a node fails, Ray restarts its actors on other nodes,
-and they rejoin the run.
+Each worker is an actor that runs `windlass join`. If a node fails, Ray restarts that node's actors on other
+nodes, and the actors rejoin the run.
 """
 
 import contextlib
@@ -72,12 +72,12 @@ def train(
 ) -> Result:
     """Trains a script or a built-in model on the Ray cluster, and waits for the run to complete.
 
-    Calling it again with the same arguments resumes an interrupted run.
+    Calling `train` again with the same arguments resumes an interrupted run.
 
     Args:
         command: The command that runs your script. Omit it to train a built-in model.
         storage_path: A directory that all nodes share.
-        num_workers: The number of workers. Each is one actor.
+        num_workers: The number of workers. Each worker is one actor.
         name: The name of the run directory inside `storage_path`.
         flags: Additional flags for `windlass join`.
         resources_per_worker: The Ray resources for each actor, such as `{"CPU": 4, "GPU": 1}`. The default is
@@ -88,7 +88,8 @@ def train(
         The run's summary, directory and final model.
 
     Raises:
-        WindlassError: If `windlass join` fails on any node. The message includes the end of its output.
+        WindlassError: If `windlass join` fails on any node. The message includes the end of that command's
+            output.
 
     Example:
         result = windlass.ray.train(["python", "train.py"], storage_path="/shared/runs", num_workers=4)

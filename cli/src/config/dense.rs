@@ -62,6 +62,7 @@ impl RunConfig {
         plan.data.train_examples = model.examples.max(self.workload.script().is_some().into());
         plan.model = Model {
             updates: model.updates.clone(),
+            precisions: model.precisions.clone(),
             untrained: model.untrained.clone(),
             tables: model.tables.clone(),
             ..Model::new(CUSTOM_MODEL, model.variables.clone())

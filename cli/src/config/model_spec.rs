@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Deserializer};
+use windlass_common::codec::Precision;
 use windlass_common::embedding::TableSpec;
 use windlass_common::exit::Exit;
 use windlass_common::layout::{Initializer, PARAMETERS_MAX, Variable};
@@ -27,6 +28,9 @@ pub(crate) struct ModelSpec {
     pub(crate) optimizer: Option<String>,
     /// How each tensor is updated; empty if all are updated the same way.
     pub(crate) updates: Vec<UpdateRule>,
+    /// The type of each tensor; empty if all are float32.
+    #[serde(rename = "dtypes", deserialize_with = "precisions_of_dtypes")]
+    pub(crate) precisions: Vec<Precision>,
     /// The variables that are frozen parameters.
     pub(crate) frozen: Vec<String>,
     /// A digest of the frozen parameters.
@@ -147,6 +151,12 @@ impl ModelSpec {
         let total = self.variables.iter().try_fold(0_u64, |sum, v| sum.checked_add(elements(&v.shape)?));
         total.filter(|&total| total <= PARAMETERS_MAX)
     }
+}
+
+fn precisions_of_dtypes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Precision>, D::Error> {
+    Ok(Precision::list(
+        Vec::<String>::deserialize(deserializer)?.iter().map(|name| Precision::of_dtype(name)),
+    ))
 }
 
 fn names_and_shapes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Variable>, D::Error> {

@@ -2,8 +2,8 @@
 
 use windlass_common::exit::Exit;
 use windlass_common::plan::{
-    Aggregation, CUSTOM_MODEL, Cluster, Codecs, Data, FORMAT, Membership, Mode, Model, Partition, Plan,
-    Sampler, Schema, ShareStrategy, StaleGradientPolicy, SyncInterval, Training, WORKERS_MAX,
+    Aggregation, CUSTOM_MODEL, Cluster, Data, FORMAT, Membership, Mode, Model, Partition, Plan, Sampler,
+    Schema, ShareStrategy, StaleGradientPolicy, SyncInterval, Training, WORKERS_MAX,
 };
 use windlass_common::schedule::{Schedule, ScheduleShape};
 use windlass_process::{Failure, OrExit, Outcome};
@@ -184,7 +184,7 @@ impl RunConfig {
             log: self.log,
             heterogeneity: federated::heterogeneity(settings),
             training,
-            codecs: Codecs { push: settings.compression.push_codec, pull: settings.compression.pull_codec },
+            codecs: settings.compression.codecs().for_model(script.map_or(&[], |script| &script.precisions)),
             optimizer,
             schedule,
             checkpoints: self.checkpoints,

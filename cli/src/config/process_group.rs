@@ -43,6 +43,10 @@ impl RunConfig {
         plan.training.process_group = Some(ProcessGroup::default());
         plan.model = Model::new(CUSTOM_MODEL, script.variables.clone());
         self.apply_process_group_defaults(plan);
+        if !plan.is_averaging() {
+            // The types of the tensors are known only when the script defines its model.
+            plan.codecs = self.settings.compression.codecs();
+        }
         if !self.given.has(Flag::StallTimeout) {
             let stall_s = &mut plan.cluster.stall_deadline_s;
             *stall_s = (u64::from(timeout_s) + STALL_MARGIN_S).max(*stall_s);

@@ -2,6 +2,7 @@
 
 use std::fmt::Display;
 
+use windlass_common::codec::Codec;
 use windlass_common::plan::{CUSTOM_MODEL, Fedavg, LocalWork, Membership, Mode, Plan};
 use windlass_process::{Failure, Outcome};
 use windlass_runs::ModeName;
@@ -144,8 +145,8 @@ pub(super) const RULES: &[Rule] = &[
     rule(Flag::Seed,             All,             ANY,       Keeps(|c, p| c.has_random_seed() || c.settings.optimization.seed == p.seed)),
     rule(Flag::EvaluateEvery,    All,             ANY,       Keeps(|c, p| c.settings.optimization.evaluate_every.is_none_or(|n| n == p.training.evaluate_every))),
     rule(Flag::Metric,           All,             ANY,       Keeps(|c, p| c.settings.optimization.metric.as_ref().is_none_or(|metric| *metric == p.ranking_metric()))),
-    rule(Flag::PushCodec,        All,             ANY,       Keeps(|c, p| c.settings.compression.push_codec == p.codecs.push)),
-    rule(Flag::PullCodec,        All,             ANY,       Keeps(|c, p| c.settings.compression.pull_codec == p.codecs.pull)),
+    rule(Flag::PushCodec,        All,             ANY,       Keeps(|c, p| is_planned(c.settings.compression.push_codec, p.codecs.push, p))),
+    rule(Flag::PullCodec,        All,             ANY,       Keeps(|c, p| is_planned(c.settings.compression.pull_codec, p.codecs.pull, p))),
     rule(Flag::NoOverlap,        All,             ANY,       Changes).dense_only(),
     rule(Flag::Overlap,          Script,          &[Async, Ssp, Softsync, Batchsync], Changes),
 
@@ -462,4 +463,9 @@ fn rounds(plan: &Plan, test: impl Fn(&Fedavg) -> bool) -> bool {
 
 fn same_local<T: PartialEq>(config: &RunConfig, plan: &Plan, field: fn(&LocalWork) -> T) -> bool {
     plan.mode.local().is_none_or(|local| field(local) == field(&local_work(config)))
+}
+
+/// Whether a flag's codec is that of a plan. For a float32 model, `native` and `f32` are the same.
+fn is_planned(flag: Codec, planned: Codec, plan: &Plan) -> bool {
+    flag == planned || plan.model.precisions.is_empty() && !flag.compresses() && !planned.compresses()
 }

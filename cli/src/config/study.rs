@@ -1,5 +1,6 @@
 //! Builds the plan of a study, or of a combiner, from the flags of `windlass serve`.
 
+use windlass_common::codec::Precision;
 use windlass_common::exit::Exit;
 use windlass_common::plan::{
     Aggregation, CUSTOM_MODEL, Cadence, Checkpoints, EVALUATE_NEVER, FeatureScale, Heterogeneity, Hosting,
@@ -86,6 +87,10 @@ pub(crate) fn new_plan(
     make_study(&mut plan)?;
     plan.study.get_or_insert_default().sets_script_lr = script.is_some() && given.has("local-lr");
     plan.aggregator.secure |= flags.secure_aggregation;
+    if plan.aggregator.secure {
+        // A site converts its update to masked integers itself.
+        plan.codecs.push = plan.codecs.push.for_precision(Precision::Float32);
+    }
     plan.cluster.workers = flags.sites.unwrap_or(plan.cluster.workers);
     privacy::draft(privacy_flags, given, &mut plan)?;
     let mut plan = with_settings(plan, flags, given)?;

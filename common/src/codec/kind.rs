@@ -13,7 +13,7 @@ use crate::text::written_as_text;
 /// The encoding of tensor elements in a payload.
 ///
 /// In flags and in the plan, a codec is written as `f32`, `bf16`, `f16`, `int8`, `int8-stochastic`,
-/// `topk:1%`, `sign`, `factors` or `int4`.
+/// `topk:1%`, `sign`, `factors`, `int4` or `native`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, rkyv::Serialize, rkyv::Deserialize)]
 #[rkyv(derive(Debug))]
 pub enum Codec {
@@ -38,6 +38,8 @@ pub enum Codec {
     /// Quantization to four bits per element, with one scale per block of 64 elements. For pulls, the change
     /// in the parameters is quantized.
     Int4,
+    /// Sends each tensor in its own [precision](super::Precision). Where the tensor is unknown, that is float32.
+    Native,
 }
 
 /// The rounding mode of a quantizing codec.
@@ -81,7 +83,7 @@ impl TopKFraction {
 }
 
 impl Codec {
-    /// Returns every codec once. Top-k has a fraction of 1%.
+    /// Returns every codec that has a format of its own. Top-k has a fraction of 1%.
     pub fn all() -> [Self; 9] {
         let fraction = TopKFraction(TopKFraction::ALL / 100);
         let int8 = |rounding| Self::Int8 { rounding };
@@ -102,7 +104,7 @@ impl Codec {
     pub fn is_biased(self) -> bool {
         match self {
             Self::F32 | Self::Bf16 | Self::F16 | Self::Int8 { rounding: Rounding::Stochastic } => false,
-            Self::Factors => false,
+            Self::Factors | Self::Native => false,
             Self::Int8 { rounding: Rounding::Nearest } | Self::Int4 | Self::TopK { .. } | Self::Sign => true,
         }
     }
@@ -111,7 +113,7 @@ impl Codec {
     /// encoded without reading the rest of its variable.
     pub fn is_elementwise(self) -> bool {
         match self {
-            Self::F32 | Self::Bf16 | Self::F16 | Self::Int8 { .. } => true,
+            Self::F32 | Self::Bf16 | Self::F16 | Self::Int8 { .. } | Self::Native => true,
             Self::TopK { .. } | Self::Sign | Self::Factors | Self::Int4 => false,
         }
     }
@@ -121,8 +123,8 @@ impl Codec {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ParseCodecError {
     #[error(
-        "unknown codec {found:?}; hint: use f32, bf16, f16, int8, int8-stochastic, int4, sign, factors, or \
-         topk with a fraction, such as topk:1%"
+        "unknown codec {found:?}; hint: use native, f32, bf16, f16, int8, int8-stochastic, int4, sign, factors, \
+         or topk with a fraction, such as topk:1%"
     )]
     Name { found: String },
     #[error(
@@ -142,7 +144,7 @@ impl FromStr for Codec {
         if text == "topk" {
             return Err(ParseCodecError::Fraction { found: String::new() });
         }
-        let codec = Self::all().into_iter().find(|codec| codec.to_string() == text);
+        let codec = Self::all().into_iter().chain([Self::Native]).find(|codec| codec.to_string() == text);
         codec.ok_or_else(|| ParseCodecError::Name { found: text.to_owned() })
     }
 }
@@ -184,6 +186,7 @@ impl fmt::Display for Codec {
             Self::Sign => f.write_str("sign"),
             Self::Factors => f.write_str("factors"),
             Self::Int4 => f.write_str("int4"),
+            Self::Native => f.write_str("native"),
         }
     }
 }
@@ -213,7 +216,7 @@ mod tests {
             texts,
             ["f32", "bf16", "f16", "int8", "int8-stochastic", "topk:1%", "sign", "factors", "int4"]
         );
-        for codec in Codec::all() {
+        for codec in Codec::all().into_iter().chain([Codec::Native]) {
             assert_eq!(codec.to_string().parse(), Ok(codec));
         }
         for (text, millionths) in [

@@ -5,6 +5,7 @@
 //!
 //! - `f32`: 4 n bytes. The result is exact.
 //! - `bf16` and `f16`: 2 n bytes. The result is the nearest representable number.
+//! - `native`: one of those three for each tensor, as `Codec::for_precision` chooses.
 //! - `int8`: n + 4 ceil(n / 64) bytes. The error is at most half the scale, which is 1/254 of the largest
 //!   magnitude in the block of 64.
 //! - `int8-stochastic`: the same size. The error is at most the scale, and the result is unbiased.
@@ -52,6 +53,7 @@ mod kind;
 pub mod patch;
 mod payload;
 pub mod plain;
+mod precision;
 mod rice;
 mod select;
 pub mod sign;
@@ -68,6 +70,7 @@ pub use error::CodecError;
 pub use kind::{Codec, ParseCodecError, Rounding, TopKFraction};
 pub use patch::Patch;
 pub use payload::FixedWidthLayout;
+pub use precision::Precision;
 pub use select::{TopKSelection, select};
 
 use crate::kernels::bits::pack_bits;
@@ -129,7 +132,7 @@ impl Codec {
         scratch: &mut CodecScratch,
     ) -> PreparedCodec {
         match self {
-            Self::F32 => PreparedCodec::F32,
+            Self::F32 | Self::Native => PreparedCodec::F32,
             Self::Bf16 => PreparedCodec::Bf16,
             Self::F16 => PreparedCodec::F16,
             Self::Int8 { rounding: Rounding::Nearest } => PreparedCodec::Int8 { dither: None },
@@ -148,7 +151,7 @@ impl Codec {
     /// Returns the encoded size of `len` elements in bytes, or `None` if the size depends on the data.
     pub fn fixed_bytes(self, len: u64) -> Option<u64> {
         match self {
-            Self::F32 => Some(len.saturating_mul(4)),
+            Self::F32 | Self::Native => Some(len.saturating_mul(4)),
             Self::Bf16 | Self::F16 => Some(len.saturating_mul(2)),
             Self::Int8 { .. } => Some(int8::encoded_bytes(len)),
             Self::TopK { .. } | Self::Factors => None,
@@ -171,7 +174,7 @@ impl Codec {
     /// Describes why the encoding is invalid.
     pub fn check(self, bytes: &[u8], len: usize) -> Result<(), CodecError> {
         match self {
-            Self::F32 => plain::check(bytes, len),
+            Self::F32 | Self::Native => plain::check(bytes, len),
             Self::Bf16 => bf16::check(bytes, len),
             Self::F16 => f16::check(bytes, len),
             Self::Int8 { .. } => int8::check(bytes, len),
@@ -188,7 +191,7 @@ impl Codec {
     /// Fails if `bytes` is not a valid encoding of `out.len()` elements. In that case, `out` is unchanged.
     pub fn decode(self, bytes: &[u8], out: &mut [f32]) -> Result<(), CodecError> {
         match self {
-            Self::F32 => plain::decode(bytes, out),
+            Self::F32 | Self::Native => plain::decode(bytes, out),
             Self::Bf16 => bf16::decode(bytes, out),
             Self::F16 => f16::decode(bytes, out),
             Self::Int8 { .. } => int8::decode(bytes, out),
@@ -209,7 +212,7 @@ impl Codec {
         assert!(start.is_multiple_of(BLOCK as usize), "parts of a slice start at multiples of {BLOCK}");
         assert!(start + out.len() <= len, "the part must lie within the slice's {len} elements");
         match self {
-            Self::F32 => plain::decode_part(bytes, start, out),
+            Self::F32 | Self::Native => plain::decode_part(bytes, start, out),
             Self::Bf16 => bf16::decode_part(bytes, start, out),
             Self::F16 => f16::decode_part(bytes, start, out),
             Self::Int8 { .. } => int8::decode_part(bytes, len, start, out),

@@ -30,7 +30,7 @@ impl Codec {
 
     fn prepare_stateless(self) -> Option<PreparedCodec> {
         match self {
-            Self::F32 => Some(PreparedCodec::F32),
+            Self::F32 | Self::Native => Some(PreparedCodec::F32),
             Self::Bf16 => Some(PreparedCodec::Bf16),
             Self::F16 => Some(PreparedCodec::F16),
             Self::Int8 { rounding: Rounding::Nearest } => Some(PreparedCodec::Int8 { dither: None }),
@@ -151,7 +151,7 @@ impl Codec {
     /// layout.
     pub fn pieces(self, values: usize) -> Option<FixedWidthLayout> {
         let (header_bytes, element_bytes) = match self {
-            Self::F32 => (0, plain::BYTES),
+            Self::F32 | Self::Native => (0, plain::BYTES),
             Self::Bf16 => (0, bf16::BYTES),
             Self::F16 => (0, f16::BYTES),
             Self::Int8 { .. } => (int8::scale_bytes(values), 1),

@@ -82,10 +82,14 @@ impl Plan {
     }
 
     fn check_updates(&self) -> Result<(), PlanError> {
-        let Model { variables, updates, .. } = &self.model;
-        if !updates.is_empty() && updates.len() != variables.len() {
-            let possible = format!("specify one for each of the {} variables", variables.len());
-            return PlanError::range("the number of update rules", updates.len(), possible);
+        let Model { variables, updates, precisions, .. } = &self.model;
+        for (what, count) in
+            [("the number of update rules", updates.len()), ("the number of precisions", precisions.len())]
+        {
+            if count > 0 && count != variables.len() {
+                let possible = format!("specify one for each of the {} variables", variables.len());
+                return PlanError::range(what, count, possible);
+            }
         }
         for rule in updates {
             if let UpdateRule::Optimizer { rate, weight_decay } = *rule {

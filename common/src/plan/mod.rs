@@ -64,7 +64,7 @@ pub use simulation::{SIMULATED_RATE_CHECKED, Simulation};
 pub use study::{SITES_MAX, Study};
 pub use topology::Topology;
 
-use crate::codec::{Codec, Patch};
+use crate::codec::{Codec, Patch, Precision};
 use crate::cohort::ClientAssignment;
 use crate::embedding::TableSpec;
 use crate::ids::{Examples, Step, WorkerId};
@@ -76,7 +76,7 @@ use crate::schedule::Schedule;
 use crate::text::is_default;
 
 /// The current version of the plan's file format.
-pub const FORMAT: u32 = 18;
+pub const FORMAT: u32 = 19;
 /// The oldest plan format that can be read.
 ///
 /// A plan is never upgraded. A plan without a schema does not gain one, and its data is read in the same way
@@ -298,6 +298,23 @@ pub struct Codecs {
 }
 
 impl Codecs {
+    /// Sends each tensor in its own precision.
+    pub const NATIVE: Self = Self { push: Codec::Native, pull: Codec::Native };
+
+    /// Whether either codec [compresses](Codec::compresses).
+    pub fn compress(self) -> bool {
+        self.push.compresses() || self.pull.compresses()
+    }
+
+    /// The codecs for a model with these precisions. If the list is empty, `native` becomes `f32`, which copies less.
+    #[must_use]
+    pub fn for_model(self, precisions: &[Precision]) -> Self {
+        let resolve = |codec: Codec| {
+            if precisions.is_empty() { codec.for_precision(Precision::Float32) } else { codec }
+        };
+        Self { push: resolve(self.push), pull: resolve(self.pull) }
+    }
+
     /// Returns the codec for the pull of `step`. The final parameters are sent losslessly, because workers
     /// evaluate and save them.
     pub fn of_pull(self, step: Step) -> Codec {
@@ -308,7 +325,8 @@ impl Codecs {
         if self.pull.is_stateless() || Patch::for_codec(self.pull).is_some() {
             return Ok(());
         }
-        let hint = "use f32, bf16, f16, int8, int4, or topk with at least 1.5625% (1 in 64 parameters)";
+        let hint =
+            "use native, f32, bf16, f16, int8, int4, or topk with at least 1.5625% (1 in 64 parameters)";
         PlanError::range("--pull-codec", self.pull, hint)
     }
 }
@@ -347,6 +365,9 @@ pub struct Model {
     /// learning rate.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub updates: Vec<UpdateRule>,
+    /// The type of each variable in the script. If this is empty, all variables are float32.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub precisions: Vec<Precision>,
     /// A digest of the frozen parameters, which must be identical on all workers. It is empty if there are
     /// none.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -606,7 +627,7 @@ impl Plan {
     pub fn placement(&self) -> Result<Placement, PlanError> {
         let place = if self.has_tables() { Placement::allowing_empty_shards } else { Placement::on_servers };
         let placement = place(&self.layout()?, self.cluster.shard_servers(), self.cluster.shards_per_server)?;
-        Ok(placement.with_exact_variables(self.model.statistics()))
+        Ok(placement.with_formats(self.model.statistics(), self.model.precisions.clone()))
     }
 
     /// Returns the stopping condition for training.

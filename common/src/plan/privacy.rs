@@ -4,7 +4,6 @@ use super::aggregator::ClientPrivacy;
 use super::{
     CLIENTS_MAX, COHORT_MAX, ClientWeighting, Fedavg, Mode, Plan, PlanError, Sampler, UpdateRule, check_range,
 };
-use crate::codec::Codec;
 use crate::privacy::{NOISE_RANGE, PrivacyLoss};
 
 /// How PyTorch, Keras and Flax name a running variance.
@@ -140,7 +139,7 @@ impl Plan {
                 "must not let one sampled client make others late; hint: remove `--round-deadline`, or use `--fraction 1`",
             ),
             (
-                self.codecs.push != Codec::F32,
+                self.codecs.push.compresses(),
                 "cannot compress the updates of sampled clients; hint: remove `--push-codec`, or use `--fraction 1`",
             ),
             (

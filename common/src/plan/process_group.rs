@@ -6,7 +6,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{Cadence, Hosting, Membership, Mode, Model, Plan, PlanError, UpdateRule};
-use crate::codec::Patch;
+use crate::codec::{Patch, Precision};
 use crate::layout::{Initializer, Variable};
 use crate::wire::ModelVariable;
 
@@ -47,10 +47,12 @@ impl Plan {
         };
         let has_own_rules = variables.iter().any(|variable| variable.is_statistic || variable.is_frozen);
         let updates = if has_own_rules { variables.iter().map(rule).collect() } else { Vec::new() };
+        let precisions = Precision::list(variables.iter().map(|variable| variable.precision));
+        plan.codecs = plan.codecs.for_model(&precisions);
         let variable =
             |ModelVariable { name, shape, .. }| Variable { name, shape, initial: Initializer::Zeros };
         let variables = variables.into_iter().map(variable).collect();
-        plan.model = Model { updates, ..Model::new(&self.model.name, variables) };
+        plan.model = Model { updates, precisions, ..Model::new(&self.model.name, variables) };
         plan.check().map(|()| plan)
     }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Codecs, KEEP_ALL, Mode, Model, Plan, PlanError};
+use super::{KEEP_ALL, Mode, Model, Plan, PlanError};
 use crate::embedding::{TABLES_MAX, TableSpec};
 use crate::wire::{PUSH_ROW_BYTES_MAX, STEP_ROW_BYTES_MAX};
 
@@ -79,7 +79,7 @@ impl Plan {
             )
         } else if self.mode.in_flight() > 1 {
             ("`--in-flight 2`", "a lookup has to wait for the previous push", "remove the flag")
-        } else if self.codecs != Codecs::default() {
+        } else if self.codecs.compress() {
             ("`--push-codec` or `--pull-codec`", "rows are always sent as f32", "remove the flag")
         } else if self.checkpoints.keep == KEEP_ALL {
             (

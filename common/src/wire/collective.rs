@@ -6,7 +6,7 @@
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::rows::RowGradients;
-use crate::codec::{Codec, Patch};
+use crate::codec::{Codec, Patch, Precision};
 use crate::ids::{GroupId, Incarnation, ShardId, Stage, Step, WorkerId};
 use crate::kernels::elementwise::{ElementType, Reduction};
 use crate::plan::{Codecs, WORKERS_MAX};
@@ -70,7 +70,7 @@ pub enum OnFinished {
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum CollectiveOp {
     /// The weighted mean of f32 elements. With `tensors`, which is a hash of the tensors' lengths, the plan's
-    /// codecs apply. Otherwise the call is exact.
+    /// codecs apply. Otherwise each segment is sent in its own precision.
     Mean { elements: u64, tensors: Option<u64> },
     /// Every member's bytes go to the receivers; `None` is all members. With one sender this is a broadcast or a
     /// point-to-point message, and without any it is a barrier.
@@ -94,11 +94,11 @@ impl CollectiveOp {
                 Codecs { pull: Codec::F32, ..plan_codecs }
             }
             Self::Mean { tensors: Some(_), .. } => plan_codecs,
-            _ => Codecs::default(),
+            _ => Codecs::NATIVE,
         }
     }
 
-    /// The number of elements, if this is an exact f32 sum for all members, which a node can add up first.
+    /// The number of elements, if this is an uncompressed sum in f32 for all members, which a node can add up first.
     pub fn summable_elements(&self) -> Option<u64> {
         match *self {
             Self::Mean { elements, tensors: None } => Some(elements),
@@ -149,6 +149,8 @@ pub struct Segment {
     pub elements: u32,
     /// The encoded length of the segment; 0 if the chunk carries no elements.
     pub bytes: u32,
+    /// The type of the tensor that the elements are from.
+    pub precision: Precision,
 }
 
 /// The training work that a call of an averaging run reports.
@@ -216,6 +218,11 @@ impl Chunk {
         self.segments.iter().map(|segment| u64::from(segment.elements)).sum()
     }
 
+    /// Whether `codec` sends all segments as f32.
+    pub fn is_f32(&self, codec: Codec) -> bool {
+        self.segments.iter().all(|segment| codec.for_precision(segment.precision) == Codec::F32)
+    }
+
     /// The length of the payload.
     pub fn payload_bytes(&self) -> u64 {
         let encoded: u64 = self.segments.iter().map(|segment| u64::from(segment.bytes)).sum();
@@ -236,7 +243,7 @@ impl Chunk {
         let codec = operation.codecs(plan_codecs).push;
         let is_sized = |segment: &Segment| match (self.has_elements(), u64::from(segment.elements)) {
             (false, _) => segment.bytes == 0,
-            (true, elements) => match codec.fixed_bytes(elements) {
+            (true, elements) => match codec.for_precision(segment.precision).fixed_bytes(elements) {
                 Some(bytes) => u64::from(segment.bytes) == bytes,
                 None => u64::from(segment.bytes) <= codec.bytes_max(elements),
             },
@@ -288,8 +295,12 @@ pub struct NodeSum {
 impl NodeSum {
     /// The length of the sum.
     pub fn sum_bytes(&self) -> u64 {
-        let summed = self.chunks.iter().map(|(.., chunk)| chunk.payload_bytes() - chunk.note_bytes() as u64);
-        summed.max().unwrap_or(0)
+        let summed = |chunk: &Chunk| match chunk.call.operation {
+            CollectiveOp::Combine { .. } => chunk.opaque.bytes.into(),
+            _ if chunk.has_elements() => 4 * chunk.elements(),
+            _ => 0,
+        };
+        self.chunks.iter().map(|(.., chunk)| summed(chunk)).max().unwrap_or(0)
     }
 
     /// The length of the payload.
@@ -382,7 +393,7 @@ mod tests {
                 window,
                 weight: 1.0,
                 is_finite: true,
-                segments: vec![Segment { elements, bytes: 4 * elements }],
+                segments: vec![Segment { elements, bytes: 4 * elements, precision: Precision::Float32 }],
                 opaque: OpaqueSize { bytes: opaque_bytes, total: opaque_bytes.into() },
                 work: None,
                 can_sum: false,

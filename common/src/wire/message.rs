@@ -13,7 +13,8 @@ use super::replica::{LogEntry, Replicas};
 use super::rows::{RowGradients, RowRequest, TableBlock, TableStatus};
 use super::script::{ControlRequest, ControlResponse, PublicationId, StageInfo, WorkCounts};
 use super::status::{Status, Traffic};
-use crate::codec::{Codec, Patch};
+use crate::blob::bytes_of_floats;
+use crate::codec::{Codec, Patch, Precision};
 use crate::exit::FailureKind;
 use crate::ids::{
     ClientId, Examples, GroupId, Incarnation, Lineage, MembershipVersion, RunId, Sequence, ServerId, ShardId,
@@ -210,14 +211,14 @@ pub enum Body {
     /// A collective call has failed in the same way for all members.
     CallFailed { call: CallId, reason: Reject },
     /// The shard's part of a publication, which takes effect with [`ShardCommand::Assign`]. The payload holds
-    /// every slice of the shard as f32. If `state_bytes` is set, the shard's part of a script state of that
+    /// every slice of the shard, as f32 or [in its own precision](PayloadSlice::encode_exactly). If `state_bytes` is set, the shard's part of a script state of that
     /// size follows. The slices at the ascending positions `omitted` are not sent, and keep their parameters.
     Upload { number: u64, omitted: Vec<u32>, state_bytes: Option<u64>, payload_bytes: u64 },
     /// The shard has received the upload. Only the counts of shard 0 are current.
     Uploaded { counts: WorkCounts },
     /// Asks for the shard's parameters, state or both, as soon as the run has started.
     Fetch(super::Fetch),
-    /// The reply to `Fetch`, with the same payload layout as [`Body::Upload`].
+    /// The reply to `Fetch`, with the same payload layout as [`Body::Upload`], in f32.
     Fetched { publication: PublicationId, omitted: Vec<u32>, state_bytes: u64, payload_bytes: u64 },
     /// Requests the embedding rows that the worker needs for this step.
     Lookup { step: Step, request: RowRequest },
@@ -309,22 +310,54 @@ pub struct PayloadSlice {
     pub elements: u64,
     /// Whether the slice is sent as float32, whatever the codec of its payload.
     pub is_exact: bool,
+    /// The type of the slice's tensor.
+    pub precision: Precision,
 }
 
 impl PayloadSlice {
     /// Describes a slice that is sent in the codec of its payload.
     pub const fn new(slice: u32, elements: u64) -> Self {
-        Self { slice, elements, is_exact: false }
+        Self { slice, elements, is_exact: false, precision: Precision::Float32 }
     }
 
     /// The codec of this slice in a payload of `codec`.
     pub fn codec(self, codec: Codec) -> Codec {
-        if self.is_exact { Codec::F32 } else { codec }
+        if self.is_exact { Codec::F32 } else { codec.for_precision(self.precision) }
     }
 
     /// The format of this slice in a pull that is sent as `patch`.
     pub fn patch(self, patch: Patch) -> Patch {
         if self.is_exact { Patch::EXACT } else { patch }
+    }
+
+    /// Encodes pieces of slices with [`Codec::Native`], if that saves bytes and changes no element.
+    pub fn encode_exactly(pieces: &[(Self, &[f32])]) -> Option<Vec<u8>> {
+        const BLOCK_ELEMENTS: usize = 1 << 12;
+        pieces.iter().find(|(part, _)| part.codec(Codec::Native) != Codec::F32)?;
+        let (mut payload, mut encoded, mut decoded) = (Vec::new(), Vec::new(), [0.0; BLOCK_ELEMENTS]);
+        for (part, elements) in pieces {
+            for block in elements.chunks(BLOCK_ELEMENTS) {
+                let (codec, decoded) = (part.codec(Codec::Native), &mut decoded[..block.len()]);
+                codec.encode_alone(block, &mut encoded);
+                codec
+                    .decode(&encoded, decoded)
+                    .ok()
+                    .filter(|()| bytes_of_floats(decoded) == bytes_of_floats(block))?;
+                payload.extend_from_slice(&encoded);
+            }
+        }
+        Some(payload)
+    }
+
+    /// The codec of these slices, which are f32 or the result of [`Self::encode_exactly`], in a payload of `bytes` that ends
+    /// with `other_bytes`.
+    ///
+    /// # Errors
+    /// If the payload has neither length.
+    pub fn exact_codec(parts: &[Self], other_bytes: u64, bytes: u64) -> Result<Codec, Reject> {
+        let length = |codec| Self::payload_bytes(parts, codec).0 + other_bytes;
+        let codec = [Codec::F32, Codec::Native].into_iter().find(|&codec| length(codec) == bytes);
+        codec.ok_or(Reject::WrongPayload { expected: length(Codec::F32), found: bytes })
     }
 
     /// The minimum and maximum size in bytes of a payload of `codec` with these slices.
@@ -618,7 +651,7 @@ pub enum Report {
     ReplicationFailed { reason: String },
     /// A standby that was in sync has been lost, or its state has diverged. `reason` specifies which.
     StandbyLost { reason: String },
-    /// The final parameters. The payload holds every slice of the shard in order.
+    /// The final parameters. The payload holds every slice of the shard in order, as in [`Body::Upload`].
     Final { version: Version, examples: Examples, partial: u64, payload_bytes: u64 },
 }
 

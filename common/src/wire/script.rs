@@ -69,6 +69,7 @@ pub struct ModelVariable {
     pub is_statistic: bool,
     /// Whether the tensor is a frozen parameter, which gets no weight decay.
     pub is_frozen: bool,
+    pub precision: crate::codec::Precision,
 }
 
 /// A one-way notification from a rank of a process group to the coordinator.

@@ -51,7 +51,6 @@ pub(crate) use stored_slice::take_or_allocate;
 use crate::Time;
 use encoding::{EncodingBufferPool, EncodingCache, SliceEncoder};
 use reference::{Reference, ReferenceSnapshot};
-use shape::parts_of;
 use stored_slice::{StoredSlice, UpdateBuffers};
 
 /// The maximum number of spare buffers retained per slice, in addition to one for each optimizer state
@@ -226,7 +225,7 @@ impl ParameterStore {
         version: Version,
         slices: Vec<SliceState>,
     ) -> Self {
-        let parts = parts_of(placement, shard);
+        let parts = placement.parts_of(shard);
         assert_eq!(slices.len(), parts.len(), "a checkpoint has every slice of {shard}");
         let mut offset = 0;
         let stored = |(&part, slice): (&PayloadSlice, SliceState)| {

@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
-use bytemuck::{cast_slice, cast_slice_mut};
+use super::push_payload::read_elements;
+use bytemuck::cast_slice;
 use bytes::Bytes;
 use rkyv::util::AlignedVec;
 use tokio::sync::mpsc;
 use windlass_common::blob::{Blob, BlobBuilder, even_part};
 use windlass_common::ids::ShardId;
-use windlass_common::wire::{self, Body, Chunk, Envelope, Header, Reject, STATE_BYTES_MAX};
+use windlass_common::wire::{self, Body, Chunk, Envelope, Header, PayloadSlice, Reject, STATE_BYTES_MAX};
 use windlass_ps_core::shard::{
     ChunkPayload, Event, Reply, ScriptRequest, ScriptRequestKind, ScriptState, Upload,
 };
@@ -156,20 +157,16 @@ impl CallReader {
             )));
         }
         let part_bytes = even_part(total, self.shards, shape.shard.0).len();
-        let mut lengths = Vec::from_iter(shape.parts.iter().map(|part| part.elements));
+        let mut parts = shape.parts.clone();
         for &position in omitted {
             let unknown = || invalid_call(format!("{} has no slice at position {position}", shape.shard));
-            *lengths.get_mut(position as usize).ok_or_else(unknown)? = 0;
+            parts.get_mut(position as usize).ok_or_else(unknown)?.elements = 0;
         }
-        let expected = 4 * lengths.iter().sum::<u64>() + part_bytes as u64;
-        if expected != found {
-            return Err(SessionError::Rejected(Reject::WrongPayload { expected, found }));
-        }
-        let mut slices = Vec::with_capacity(shape.parts.len());
-        for elements in lengths {
-            let mut values = vec![0.0_f32; elements as usize];
-            self.receiver.payload(cast_slice_mut(&mut values)).await?;
-            slices.push(Arc::new(values));
+        let codec =
+            PayloadSlice::exact_codec(&parts, part_bytes as u64, found).map_err(SessionError::Rejected)?;
+        let mut slices = Vec::with_capacity(parts.len());
+        for part in parts {
+            slices.push(Arc::new(read_elements(&mut self.receiver, part.codec(codec), part.elements).await?));
         }
         let part = read_blob(&mut self.receiver, part_bytes as u64).await?;
         self.meters.add_published(found);

@@ -154,6 +154,23 @@ impl SentPart {
     }
 }
 
+/// Reads the next elements of a payload, which are in a codec that accepts any bytes.
+pub(crate) async fn read_elements(
+    receiver: &mut FrameReceiver,
+    codec: Codec,
+    count: u64,
+) -> Result<Vec<f32>, FrameError> {
+    let mut elements = vec![0.0; count as usize];
+    if codec == Codec::F32 {
+        receiver.payload(cast_slice_mut(&mut elements)).await?;
+    } else {
+        let mut encoded = vec![0; codec.bytes_max(count) as usize];
+        receiver.payload(&mut encoded).await?;
+        codec.decode_part(&encoded, elements.len(), 0, &mut elements);
+    }
+    Ok(elements)
+}
+
 /// Reads and decodes the payloads of pushes to one shard.
 #[derive(Clone, Debug)]
 pub(crate) struct PushReader {
@@ -208,11 +225,11 @@ impl PushReader {
             usize::try_from(self.shape.parameter_count()).expect("a shard's parameters fit in memory");
         let in_order = push.parts[..sent.slices] == self.shape.parts;
         let ranges = || self.shape.ranges_of(&push.parts).expect("the push has been checked");
-        if self.decodes_lazily {
+        if let Some(codec) = self.decodes_lazily.then(|| self.shape.common_push_codec()).flatten() {
             let memory = sent.read_encoded(receiver, pool, push).await?;
             let (floats, pool) = (OnceLock::new(), pool.clone());
             let wrap = |encoded| Gradient::Undecoded(Arc::new(EncodedGradient { encoded, floats, pool }));
-            return Ok(LazyGradient::new(push.codec, ranges(), memory).map(wrap));
+            return Ok(LazyGradient::new(codec, ranges(), memory).map(wrap));
         }
         let mut floats = pool.take(values);
         if push.codec == Codec::F32 {

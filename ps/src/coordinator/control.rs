@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use bytemuck::cast_slice_mut;
+use crate::connections::push_payload::read_elements;
 use crossbeam::channel::Sender;
 use parking_lot::Mutex;
 use rkyv::util::AlignedVec;
@@ -13,7 +13,8 @@ use windlass_common::ids::ShardId;
 use windlass_common::plan::Plan;
 use windlass_common::recorder::spans_max;
 use windlass_common::wire::{
-    Body, ControlRequest, HEADER_BYTES_MAX, Header, Profile, ProfileSource, Reject, Report, check_metrics,
+    Body, ControlRequest, HEADER_BYTES_MAX, Header, PayloadSlice, Profile, ProfileSource, Reject, Report,
+    check_metrics,
 };
 use windlass_ps_core::SessionId;
 use windlass_ps_core::coordinator::{Event, ReplicaInfo};
@@ -255,15 +256,12 @@ impl ControlReader<'_> {
 
     async fn receive_result(&mut self, shard: ShardId, payload_bytes: u64) -> Result<(), SessionError> {
         let ControlContext { final_model, inputs, .. } = self.control;
-        let slices = final_model.slices_of(shard);
-        let expected = slices.iter().map(|slice| 4 * slice.len).sum();
-        if payload_bytes != expected {
-            return Err(SessionError::Rejected(Reject::WrongPayload { expected, found: payload_bytes }));
-        }
-        for slice in slices {
+        let parts = final_model.parts_of(shard);
+        let codec = PayloadSlice::exact_codec(&parts, 0, payload_bytes).map_err(SessionError::Rejected)?;
+        for (slice, part) in final_model.slices_of(shard).iter().zip(parts) {
             for done in (0..slice.len).step_by(RESULT_PIECE_FLOATS as usize) {
-                let mut values = vec![0.0; RESULT_PIECE_FLOATS.min(slice.len - done) as usize];
-                self.receiver.payload(cast_slice_mut(&mut values)).await?;
+                let count = RESULT_PIECE_FLOATS.min(slice.len - done);
+                let values = read_elements(&mut self.receiver, part.codec(codec), count).await?;
                 final_model
                     .add(ModelPiece { variable: slice.variable, start: slice.start + done, values })
                     .await;

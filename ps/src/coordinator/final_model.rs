@@ -14,6 +14,7 @@ use windlass_common::embedding::TableSpec;
 use windlass_common::ids::{ShardId, VariableId};
 use windlass_common::placement::{Placement, Slice};
 use windlass_common::plan::Plan;
+use windlass_common::wire::PayloadSlice;
 use windlass_ps_core::store::SharedSlice;
 
 use crate::coordinator::final_tables::FinalTables;
@@ -68,6 +69,11 @@ impl FinalModel {
     /// The slices of a shard, in the order in which its server sends them.
     pub(crate) fn slices_of(&self, shard: ShardId) -> &[Slice] {
         self.placement.of_shard(shard)
+    }
+
+    /// Describes those slices for a payload.
+    pub(crate) fn parts_of(&self, shard: ShardId) -> Vec<PayloadSlice> {
+        self.placement.parts_of(shard)
     }
 
     /// Adds parameters received from another server, and writes a batch to the file if one is due.

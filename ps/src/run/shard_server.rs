@@ -17,7 +17,7 @@ use windlass_common::wire::{
     Body, Envelope, HEADER_BYTES_MAX, Header, InitialState, Reject, Replicas, StopReason, Welcome,
 };
 use windlass_process::{Failure, OrExit};
-use windlass_transport::{Connection, FrameError, FrameReceiver, FrameSender, Priority, Role, bytes_of};
+use windlass_transport::{Connection, FrameError, FrameReceiver, FrameSender, Priority, Role};
 
 use crate::checkpoint::relay;
 use crate::checkpoint::writer::{CheckpointWriter, SHARED_STORAGE_HINT};
@@ -30,7 +30,7 @@ use crate::run::local_shards::{LineageSetup, primaries_on};
 use crate::run::process::ProcessState;
 use crate::runtime::{METER_REPORT_INTERVAL, SHUTDOWN_TIMEOUT, run_blocking};
 use crate::shard::message::ShardMessage;
-use crate::shard::message::final_report;
+use crate::shard::message::encoded_final_report;
 
 /// The delay before rejoining the coordinator.
 const REJOIN_DELAY: Duration = Duration::from_millis(100);
@@ -426,8 +426,8 @@ async fn send_reports(
                 if let Err(error) = send_tables(&mut sender, shared.envelope, shard, &tables).await {
                     return as_write_timeout(error);
                 }
-                let (report, values) = final_report(&snapshot, partial);
-                bodies.push((Body::Report { shard, report }, values.into_iter().map(bytes_of).collect()));
+                let (report, payload) = encoded_final_report(&snapshot, partial);
+                bodies.push((Body::Report { shard, report }, payload));
             }
             // Images go directly to the checkpoint writer, and only server 0 exports or simulates.
             Some((

@@ -2,15 +2,17 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use crossbeam::channel::{self, Receiver, Sender};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use windlass_common::embedding::Tables;
 use windlass_common::ids::Sequence;
-use windlass_common::wire::Report;
+use windlass_common::wire::{PayloadSlice, Report};
 use windlass_ps_core::SessionId;
 use windlass_ps_core::shard::{Event, ExportKind, Reply, RoundPart, ShardImage};
 use windlass_ps_core::store::{SharedSlice, Snapshot};
 use windlass_transport::Connection;
+use windlass_transport::bytes_of;
 
 use crate::connections::push_payload::Gradient;
 use crate::shard::replica_log::NumberedEntry;
@@ -122,6 +124,21 @@ pub(crate) enum ShardMessage {
         tables: Tables,
         partial: u64,
     },
+}
+
+/// Returns a shard's final report for a coordinator on another server, and its payload.
+pub(crate) fn encoded_final_report(snapshot: &Snapshot, partial: u64) -> (Report, Vec<Bytes>) {
+    let slices = Vec::from_iter(snapshot.changed_since(None, &[]));
+    let pieces = Vec::from_iter(slices.iter().map(|(part, values)| (*part, &values[..])));
+    let payload: Vec<Bytes> = match PayloadSlice::encode_exactly(&pieces) {
+        Some(narrowed) => vec![narrowed.into()],
+        None => slices.into_iter().map(|(_, values)| bytes_of(values)).collect(),
+    };
+    let payload_bytes = payload.iter().map(|bytes| bytes.len() as u64).sum();
+    (
+        Report::Final { version: snapshot.version, examples: snapshot.examples, partial, payload_bytes },
+        payload,
+    )
 }
 
 /// Returns a shard's final report, and its final parameters as slices in order.

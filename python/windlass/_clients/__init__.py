@@ -28,37 +28,40 @@ def train_clients(
 ) -> Arrays:
     """Runs federated learning, with `--mode fedavg`, `fedbuff` or `fedasync`.
 
-    Windlass assigns the clients to the workers. Without the launcher, this runs FedAvg in a single process,
-    trains every client in every round, and does not call `evaluate`.
+    Windlass assigns the clients to the workers. Without the launcher, this function runs FedAvg in a single
+    process, trains every client in every round, and does not call `evaluate`.
 
-    Under `windlass site`, it trains one client for as many rounds as the study has. That client's number is
-    the site's position among the study's invitations.
+    Under `windlass site`, the function trains one client for as many rounds as the study has. That client's
+    number is the site's position among the study's invitations.
 
     Args:
-        fit: Trains one client, like Flower's `NumPyClient.fit`. It is called as `fit(parameters, config)`,
-            where `config` has the keys `"client"` (from 0), `"clients"`, `"round"` and `"state"`, and in
-            fedavg also `"cohort"`, the number of updates in a full round. It returns the new parameters, the
-            client's number of examples, and a dict of metrics, whose numbers are logged. The metric `"work"`
-            is the number of examples processed, counting repetitions. `config["state"]` is a dict that the
-            client retains between rounds. In fedavg, a change to it counts only if the update does.
+        fit: A function that trains one client, like Flower's `NumPyClient.fit`. It is called as
+            `fit(parameters, config)`. `config` has the keys `"client"` (from 0), `"clients"`, `"round"` and
+            `"state"`. In fedavg, `config` also has the key `"cohort"`, which is the number of updates in a
+            full round. `fit` returns the new parameters, the client's number of examples, and a dict of
+            metrics. The numeric metrics are logged. The metric `"work"` is the number of examples processed,
+            counting repetitions. `config["state"]` is a dict that the client retains between rounds. In
+            fedavg, a change to this dict is retained only if the client's update is used in the round.
         parameters: The initial parameters, as a list of arrays.
         clients: The number of clients.
         rounds: The number of rounds in fedavg, or how many times each client trains in fedbuff and fedasync.
-            `--rounds` overrides it.
+            `--rounds` overrides this argument.
         fraction: The fraction of the clients sampled in each fedavg round. `--fraction` and `--cohort`
-            override it.
+            override this argument.
         evaluate: A function that takes the list of arrays and returns an accuracy or a dict of metrics.
-            A separate process calls it during training. In a study, each site calls it on every global model,
-            and the results are weighted by training examples, unless it returns `(metrics, examples)`.
+            A separate process calls the function during training. In a study, each site calls the function on
+            every global model. The results are weighted by each site's number of training examples, unless
+            the function returns `(metrics, examples)`.
 
     Returns:
-        The final parameters, with the shapes and dtypes of `parameters`. Integer arrays are rounded. They and
-        BatchNorm's running statistics, in the order of a `state_dict` or of Keras's `get_weights`, are
-        averaged without a server optimizer or a codec.
+        The final parameters, with the shapes and dtypes of `parameters`. Integer arrays are rounded. Integer
+        arrays and BatchNorm's running statistics are averaged without a server optimizer or a codec. The
+        running statistics are recognized if the arrays are in the order of a `state_dict` or of Keras's
+        `get_weights`.
 
     Raises:
         Refused: If `clients` or `rounds` is less than 1, the mode is not federated, a client has no
-            examples, or its state cannot be saved.
+            examples, or a client's state cannot be saved.
         RunEnded: If training diverges, the run fails, or the servers cannot be reached.
 
     Example:
@@ -110,6 +113,7 @@ def _simulate(
     link: Launcher, function: ClientFunction, values: Flat, clients: int, rounds: int, **options: Any
 ) -> None:
     options["updates"] = _statistics.update_rules(len(function.variables), function.statistics)
+    options["dtypes"] = function.layout.dtypes
     run = link.join(function.variables, values, clients=clients, rounds=rounds, **options)
     states = (StatesByRound if link.mode == "fedavg" else LatestStates)(link.directory)
     counts = {"clients": clients} | ({"cohort": cohort} if (cohort := run.cohort()) else {})

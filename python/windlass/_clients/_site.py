@@ -87,6 +87,9 @@ class _GlobalModel(Replica):
             for index, name in enumerate(self._arrays)
         }
 
+    def dtypes(self) -> dict[str, str]:
+        return dict(zip(self._arrays, self._function.layout.dtypes, strict=True))
+
     def read(self, names: Collection[str]) -> Named:
         return {name: self._arrays[name] for name in names}
 

@@ -384,7 +384,8 @@ def rank() -> int:
     """Returns the index of this worker.
 
     Returns:
-        A number from 0 to `world_size() - 1`. It is 0 without the launcher, and in the evaluator process.
+        A number from 0 to `world_size() - 1`. The rank is 0 without the launcher, and in the evaluator
+        process.
 
     Raises:
         WindlassError: If the launcher that started the script has exited.
@@ -432,8 +433,8 @@ def seed() -> int:
     """Returns the run's seed, which is the same on every worker.
 
     Returns:
-        The value of `--seed`, or else the random seed in the run's plan. It is 1 without the launcher. The
-        organizer of a study knows it, so never derive a site's noise from it.
+        The value of `--seed`, or else the random seed in the run's plan. Without the launcher, the seed is 1.
+        The organizer of a study knows the seed, so never derive a site's noise from the seed.
 
     Raises:
         WindlassError: If the launcher that started the script has exited.

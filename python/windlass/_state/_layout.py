@@ -1,5 +1,8 @@
 """Converts between arrays and the flat float32 buffer that the servers store."""
 
+import functools
+import itertools
+import math
 from collections.abc import Iterable
 from typing import Any
 
@@ -17,9 +20,14 @@ class FlatLayout:
         self._types = [(array.shape, array.dtype) for array in map(np.asarray, arrays)]
         # The shape of each array on the servers.
         self.shapes = [(*shape, 2) if dtype.kind == "c" else shape for shape, dtype in self._types]
-        ends = np.cumsum([np.prod(shape, dtype=np.int64) for shape in self.shapes]).tolist()
+        ends = list(itertools.accumulate(map(math.prod, self.shapes)))
         self.slices = [slice(start, end) for start, end in zip([0, *ends], ends, strict=False)]
         self.size: int = ends[-1] if ends else 0
+
+    @property
+    def dtypes(self) -> list[str]:
+        """The name of each array's type."""
+        return [_name_of(dtype) for _, dtype in self._types]
 
     def pack(self, arrays: Iterable[ArrayLike], into: Flat) -> None:
         """Copies the arrays into a flat buffer."""
@@ -40,12 +48,18 @@ class FlatLayout:
             for (shape, dtype), place in zip(self._types, self.slices, strict=True)
         ]
 
-    def unpack(self, flat: Flat) -> Arrays:
-        """Returns copies of the arrays in a flat buffer, with their original shapes and dtypes."""
+    def unpack(self, flat: Flat, copy: bool | None = True) -> Arrays:
+        """Returns the arrays in a flat buffer, with their own shapes and dtypes. `copy` is as in NumPy."""
         return [
-            np.array(np.rint(view) if dtype.kind in "iub" else view, dtype)
+            np.array(np.rint(view) if dtype.kind in "iub" else view, dtype, copy=copy)
             for view, (_, dtype) in zip(self.views(flat), self._types, strict=True)
         ]
+
+
+@functools.cache
+def _name_of(dtype: np.dtype[Any]) -> str:
+    """NumPy builds the name anew each time, which takes microseconds."""
+    return dtype.name
 
 
 def flatten(array: NDArray[Any]) -> Flat:

@@ -137,6 +137,10 @@ class Replica(abc.ABC):
         """Returns arrays with the shapes and dtypes of `read_all`, and with any contents."""
         return self.read_all()
 
+    def dtypes(self) -> dict[str, str]:
+        """Returns the name of the type in which the framework stores each shared tensor."""
+        return {name: array.dtype.name for name, array in self.outline().items()}
+
     def digest(self) -> str:
         """Returns the hash of all tensors that checkpoints store. This reads them."""
         return _tree.digest(self.read_each(self.kinds()))

@@ -36,6 +36,9 @@ class Variables:
         self.statistics = [name for name in self.names if kinds[name] is Kind.STATISTIC]
         self.layout = FlatLayout(arrays[name] for name in self.names)
         self.places = dict(zip(self.names, self.layout.slices, strict=True))
+        dtypes = replica.dtypes()
+        # The name of each variable's type.
+        self.dtypes = [dtypes[name] for name in self.names]
         self.declared = list(zip(map(replica.study_name, self.names), self.layout.shapes, strict=True))
 
     def empty(self) -> Flat:

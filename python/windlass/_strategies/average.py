@@ -79,8 +79,11 @@ class Average(Strategy):
         loss: float | None = None,
         settings: bytes = b"",
         note: bytes = b"",
+        dtypes: Sequence[str] | None = None,
     ) -> tuple[Arrays, list[bytes]]:
         """Returns the weighted mean of each gradient, and the notes of the workers with weight.
+
+        The next call may overwrite the means.
 
         Args:
             gradients: Arrays, whose shapes and dtypes the means get.
@@ -89,20 +92,25 @@ class Average(Strategy):
             loss: The training loss, for progress reports.
             settings: What must be equal on all workers, such as the learning rates.
             note: Anything small that the adapter wants to tell the other workers.
+            dtypes: The type of each gradient in the framework, if the arrays have other types.
         """
         self.before_step()
         layout, pieces = FlatLayout(gradients), [flatten(gradient) for gradient in gradients]
         if len(self._mean) != layout.size:
             self._mean = np.empty(layout.size, np.float32)
         header, work = self._header(pieces, weight, settings), self._work(examples, loss)
-        result = self.client.reduce(pieces, self._mean, weight, _ACTIVITY, header + note, True, work)
+        result = self.client.reduce(
+            pieces, self._mean, weight, _ACTIVITY, header + note, True, work, dtypes or layout.dtypes
+        )
         notes = self._receive(result, is_finite(self._mean))
-        return layout.unpack(self._mean), notes
+        return layout.unpack(self._mean, copy=None), notes
 
-    def begin_in_place(self, lengths: list[int], weight: float, examples: int, loss: float | None) -> None:
+    def begin_in_place(
+        self, lengths: list[int], dtypes: list[str], weight: float, examples: int, loss: float | None
+    ) -> None:
         """Begins an `average_gradients` that overwrites gradients of these lengths with their mean."""
         self.before_step()
-        self.client.begin_reduce(lengths, weight, _ACTIVITY, self._work(examples, loss))
+        self.client.begin_reduce(lengths, dtypes, weight, _ACTIVITY, self._work(examples, loss))
         self._weight, self._deferred_metrics = weight, {}
 
     def send_in_place(self, gradients: Sequence[Flat]) -> None:

@@ -28,6 +28,7 @@ class Pulling(Strategy):
         self._constants = Constants(self.variables, replica, {}, self.launcher.directory)
         # The pulls at which variables could have become constants again.
         self._unsettled_pulls = 0
+        self._pulled_dtypes = dict(zip(self.variables.names, self.client.pulled_dtypes(), strict=False))
 
     def _candidates(self) -> list[str]:
         """Returns the variables that may be constants."""
@@ -84,11 +85,18 @@ class Pulling(Strategy):
         self._load(self.values)
         self._settle()
         self.base, constants = self.values, self._constants
-        if self.replica.rounds_parameters:
+        if self.replica.rounds_parameters and not self._is_pulled_as_stored():
             # The rounding error must not count as a change.
             others = constants.moving.keys() & {*self._protected_names(), *self.variables.statistics}
             stored = self.replica.as_stored(constants.views(self.values, without=others))
             self.base = constants.pack(constants.buffer(), stored | self.replica.read(others))
+
+    def _is_pulled_as_stored(self) -> bool:
+        """Whether the servers have already rounded each moving variable as the replica does."""
+        dtypes, moving = self.replica.dtypes(), self._constants.moving
+        return moving.keys().isdisjoint(self._protected_names()) and all(
+            dtypes.get(name) == self._pulled_dtypes[name] for name in moving
+        )
 
     def _return_to_pulled(self) -> None:
         """Like `load_pulled`, if the script may have edited constants since they were last checked."""

@@ -209,6 +209,9 @@ class Pushing(Finishing):
         """Within an epoch, a step without examples repeats a batch. Elsewhere, its batch is unknown."""
         return examples if self.progress.is_in_epoch else max(examples, 1)
 
+    def _is_finite(self, pieces: Sequence[Flat]) -> bool:
+        return all(is_finite(piece) for piece in pieces)
+
     def _push(
         self,
         pieces: Sequence[Flat],
@@ -218,7 +221,7 @@ class Pushing(Finishing):
         in_background: bool = False,
     ) -> None:
         """Pushes, and pulls the result into `values`."""
-        if not all(is_finite(piece) for piece in pieces):
+        if not self._is_finite(pieces):
             if not self.launcher.is_federated:
                 self.connection.diverge(f"the update of worker {self.launcher.rank} is not finite")
             discard_update(self.client, self.client.worker(), self.launcher.is_site)

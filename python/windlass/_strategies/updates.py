@@ -2,7 +2,7 @@
 
 import math
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 
 import numpy as np
 
@@ -12,7 +12,7 @@ from .._runtime._connection import Connection
 from .._runtime._epoch_body import EpochBody
 from .._runtime._federation import run_validation
 from .._state import _model_file
-from .._state._layout import Flat
+from .._state._layout import Flat, flatten
 from .._state._local_tensors import SITE_DIRECTORY, LocalTensors
 from .._state._measures import is_finite
 from .._state._progress import Place, Position
@@ -48,6 +48,7 @@ class Updates(Pushing):
         self._protected: dict[str, str] | None = None
         # Whether `_undo_rounding` has run since the last step.
         self._is_exact = False
+        self._is_delta_finite = True
         # In lockstep, the step of this process's first pull.
         self._first_step: int | None = None
         # A plain average of the workers' models takes replaced parameters as they are.
@@ -56,7 +57,7 @@ class Updates(Pushing):
         )
         checks_first = replica.is_copy and not self._takes_local_steps
         self._spikes = None if is_plain_average or launcher.size == 1 else SpikeCheck(checks_first)
-        self._look_ahead = self.client.look_ahead()
+        self._look_ahead, self._looks_ahead = self.client.look_ahead(), self.client.looks_ahead()
         self._edits = RoundEdits(launcher, replica)
         # The current epoch of a plain loop, if its round includes the code after the batches.
         self._body: EpochBody | None = None
@@ -170,7 +171,7 @@ class Updates(Pushing):
 
     def weights_loaded(self, names: Collection[str] | None = None) -> None:
         super().weights_loaded(names)
-        if self._look_ahead is not None and (names is None or self.variables.places.keys() <= set(names)):
+        if names is None or self.variables.places.keys() <= set(names):
             self._look_ahead.forget_step()
         if self._follows_batches:
             self._has_loaded_in_round = True
@@ -339,26 +340,22 @@ class Updates(Pushing):
     def _synchronize(self, is_last: bool = False) -> None:
         self._check_frozen(_UNFREEZE_HINT)
         self._notice_edits()
-        constants = self._constants
-        local = constants.pack(
-            constants.spare(self._sent) if self.launcher.syncs_in_background else self._delta
-        )
-        if self._merge_background_reply(local):
-            if self._has_no_more_steps:
-                return self._after_pull()
-            if not (is_last or self._is_due()):
-                return
-        self._compute_delta(local)
-        if self._spikes is not None:
-            self._spikes.on_update(self._update_norm())
-        self._correct_delta()
+        constants, local = self._constants, None
+        if self.launcher.syncs_in_background:
+            local = constants.pack(constants.spare(self._sent))
+            if self._merge_background_reply(local):
+                if self._has_no_more_steps:
+                    return self._after_pull()
+                if not (is_last or self._is_due()):
+                    return
+        self._compute_delta(self.replica.read(constants.moving) if local is None else constants.views(local))
         self._before_push()
         examples, self._local_steps, self._local_examples = self._local_examples, 0, 0
         self._epoch_ends.clear()
         self.client.set_local_examples(0)
         loss = float(self._loss_sum) / self._loss_examples if self._loss_examples else None
         self._loss_sum, self._loss_examples = 0.0, 0
-        if self.launcher.syncs_in_background and not is_last:
+        if local is not None and not is_last:
             self._take_corrected_step(local)
             # The rounding of a merged reply must not count as a change.
             self._sent = self._constants.pack(local) if self.replica.rounds_parameters else local
@@ -375,36 +372,25 @@ class Updates(Pushing):
         super()._before_push()
         if not self.replica.local:
             return
-        if is_finite(self._delta):
+        if self._is_delta_finite:
             self._local_tensors.save()
         else:
             # The update is discarded, but no pull would repair these.
             self.replica.write(self._local_tensors.read())
 
-    def _trained_places(self) -> list[slice]:
-        untrained = {*self._frozen, *self.variables.statistics}
-        return [place for name, place in self._constants.moving.items() if name not in untrained]
+    def _is_finite(self, pieces: Sequence[Flat]) -> bool:
+        return self._is_delta_finite if pieces[0] is self._delta else super()._is_finite(pieces)
+
+    def _trained_places(self) -> dict[str, slice]:
+        untrained = {*self._frozen, *self.variables.statistics, *self._protected_names()}
+        return {name: place for name, place in self._constants.moving.items() if name not in untrained}
 
     def _take_corrected_step(self, local: Flat) -> None:
         """Until its reply arrives, a worker continues from what its push does to the servers' parameters."""
-        if self._look_ahead is not None:
-            for place in self._trained_places():
+        if self._looks_ahead:
+            for place in self._trained_places().values():
                 np.subtract(self.base[place], self._delta[place], out=local[place])
             self._load(local)
-
-    def _correct_delta(self) -> None:
-        if self._look_ahead is not None:
-            spans = [(place.start, place.stop) for place in self._trained_places()]
-            known = [momentum for momentum in self.momenta.values() if momentum is not None]
-            momentum = max(known) if known and len(known) == len(self.momenta) else None
-            self._look_ahead.correct(
-                self._delta, spans, max(0, self.progress.steps - self._local_steps), momentum
-            )
-
-    def _update_norm(self) -> float:
-        ignored = {*self._frozen, *self.variables.statistics}
-        parts = (self._delta[place] for name, place in self.variables.places.items() if name not in ignored)
-        return math.sqrt(sum(float(np.einsum("i,i", part, part)) for part in parts))
 
     def _prepare(self) -> None:
         super()._prepare()
@@ -466,18 +452,41 @@ class Updates(Pushing):
         self._settle()
         return True
 
-    def _compute_delta(self, local: Flat) -> None:
-        places, launcher = self._constants.moving, self.launcher
-        # `local` may be the buffer of the result.
-        mixed = {n: as_pushed(local[places[n]], self.base[places[n]]) for n in self._mixed if n in places}
-        for span in self._constants.spans:
-            np.subtract(self.base[span], local[span], out=self._delta[span])
-        for name, values in mixed.items():
-            self._delta[places[name]] = values
-        protected = places.keys() & self._protected_names()
-        for name in protected:
-            self._delta[places[name]] = 0
-        if launcher.mode in ("sync", "fedavg", "fedasync"):
+    def _compute_delta(self, arrays: Named) -> None:
+        """Computes the next push from the replica's moving variables."""
+        local, trained = {name: flatten(array) for name, array in arrays.items()}, self._trained_places()
+        others = {name: place for name, place in self._constants.moving.items() if name not in trained}
+        for name, place in self._constants.moving.items():
+            if local[name].size != place.stop - place.start:
+                raise refused(
+                    f"the shape of {name} has changed", hint="resize tensors before training begins"
+                )
+        known = [momentum for momentum in self.momenta.values() if momentum is not None]
+        norm = self._look_ahead.subtract_and_correct(
+            self._delta,
+            self.base,
+            [local[name] for name in trained],
+            [place.start for place in trained.values()],
+            max(0, self.progress.steps - self._local_steps),
+            max(known) if known and len(known) == len(self.momenta) else None,
+        )
+        self._compute_untrained_delta(local, others)
+        self._is_delta_finite = math.isfinite(norm) and all(
+            is_finite(self._delta[p]) for p in others.values()
+        )
+        if self._spikes is not None:
+            self._spikes.on_update(norm)
+
+    def _compute_untrained_delta(self, local: dict[str, Flat], places: dict[str, slice]) -> None:
+        protected = self._protected_names()
+        for name, place in places.items():
+            if name in protected:
+                self._delta[place] = 0
+            elif name in self._mixed:
+                self._delta[place] = as_pushed(local[name], self.base[place])
+            else:
+                np.subtract(self.base[place], local[name], out=self._delta[place])
+        if self.launcher.mode in ("sync", "fedavg", "fedasync"):
             return
         # A refreshed target network has made the whole way to the same values on each worker. Adding up these
         # stale changes would overshoot, so they are measured from the servers' current values.

@@ -21,19 +21,22 @@ _latest: Training | None = None
 class join:  # noqa: N801, because it is used like a function
     """Joins the run, and returns a callable that the script passes its parameters to after each step.
 
-    A script that also passes its gradients through `average` runs in every mode, and in sync mode it matches
-    a single process with the joined batch. Without the launcher, the parameters pass through unchanged.
+    A script that also passes its gradients through `average` runs in every mode. In sync mode, such a script
+    matches a single process that trains on the concatenation of the workers' batches. Without the launcher,
+    the parameters pass through unchanged.
 
     Args:
-        params: The initial parameters, as a pytree. A new run starts from those of rank 0. If this worker's
-            may differ, continue with `share.params`. Otherwise, its first step is discarded.
+        params: The initial parameters, as a pytree. A new run starts from the parameters of rank 0. If this
+            worker's parameters may differ from the parameters of rank 0, continue with `share.params`. A
+            first step taken from different parameters is discarded.
         evaluate: A function that takes the pytree and returns an accuracy or a dict of metrics. A separate
-            process calls it during training.
-        validate: In federated modes, a function that takes the pytree and returns its metrics on this
-            worker's held-out data, together with the number of examples: `{"accuracy": 0.9}, 500`. It is
-            called on every global model before local training, and on the final one.
+            process calls the function during training.
+        validate: In federated modes, a function that takes the pytree and returns the model's metrics on this
+            worker's held-out data, together with the number of examples: `{"accuracy": 0.9}, 500`. The
+            function is called on every global model before local training, and on the final model.
         local: In federated modes, the names of the leaves that stay with this worker, such as
-            `["*head*"]`, where `*` matches any text. They are never sent, but its final model has them.
+            `["*head*"]`, where `*` matches any text. These leaves are never sent, but this worker's final
+            model includes them.
 
     Raises:
         Refused: If the structure or the shapes of the pytree differ between workers.
@@ -78,8 +81,9 @@ class join:  # noqa: N801, because it is used like a function
     def __call__(self, params: Any, examples: int, loss: float | jax.Array | None = None) -> Any:
         """Ends a step, and returns parameters that include the other workers' progress.
 
-        Call this after every step, outside `jax.jit`. It exchanges parameter updates, unless the step has
-        averaged its gradients. With `--sync-every` and in federated modes, it does so only when that is due.
+        Call this after every step, outside `jax.jit`. The call exchanges parameter updates, unless the step
+        has averaged its gradients. With `--sync-every` and in federated modes, the call exchanges updates
+        only when a synchronization is due.
 
         Args:
             params: The parameters after the local step. Integers and random keys are returned unchanged.
@@ -90,7 +94,8 @@ class join:  # noqa: N801, because it is used like a function
             The pytree to continue training from.
 
         Raises:
-            Refused: If the pytree has other shapes than at `join`, or the workers' steps do not match.
+            Refused: If the pytree's shapes differ from the shapes that were passed to `join`, or the workers'
+                steps do not match.
             RunEnded: If training has diverged, the run has failed or the servers cannot be reached.
 
         Example:
@@ -108,8 +113,9 @@ class join:  # noqa: N801, because it is used like a function
     def batches(self, iterable: Iterable[Any]) -> Iterator[Any]:
         """Iterates over one epoch of this worker's own batches.
 
-        In sync mode, a worker that runs out of batches repeats its last one with weight 0 until all are done.
-        After a restart, the completed batches are skipped. In federated modes, the last batch ends the round.
+        In sync mode, a worker that runs out of batches repeats its last batch with weight 0 until all workers
+        are done. After a restart, the completed batches are skipped. In federated modes, the last batch ends
+        the round.
 
         Args:
             iterable: The batches, or anything that stands for them, such as arrays of row numbers.
@@ -118,7 +124,7 @@ class join:  # noqa: N801, because it is used like a function
             An iterator over the batches.
 
         Raises:
-            Refused: If this worker has no batch, but others do.
+            Refused: If this worker has no batch, but other workers have batches.
             RunEnded: If the run has failed or the servers cannot be reached.
 
         Example:
@@ -131,8 +137,9 @@ class join:  # noqa: N801, because it is used like a function
         """Waits for all workers to finish training, and returns the final parameters.
 
         Args:
-            params: This worker's current parameters. If rank 0 passes others than those of its last step,
-                such as the best ones that it has seen, they are the result.
+            params: This worker's current parameters. If rank 0 passes parameters that differ from the
+                parameters of its last step, the passed parameters become the final parameters. For example,
+                rank 0 can pass the best parameters that it has seen.
 
         Returns:
             The final pytree, which is identical on every worker.
@@ -154,20 +161,22 @@ class join:  # noqa: N801, because it is used like a function
 def average(grads: Any, examples: Any) -> Any:
     """Returns the weighted mean of the gradients over all workers, in sync mode.
 
-    It works in eager code and under `jax.jit`, `lax.scan` and `lax.cond`. Every worker must make the same
-    calls. In other modes and without the launcher it returns `grads`, and `share` does the communication.
+    This function works in eager code and under `jax.jit`, `lax.scan` and `lax.cond`. Every worker must make
+    the same calls. In other modes and without the launcher, the function returns `grads`, and `share` does
+    the communication.
 
     Args:
         grads: A pytree of gradients, before any clipping. Leaves that are not floating-point pass through.
-        examples: The number of examples in this worker's batch, which is its weight. It may be traced.
+        examples: The number of examples in this worker's batch, which is this worker's weight in the mean.
+            The number may be a traced value.
 
     Returns:
-        A pytree like `grads`, with the same sharding, which is identical on every worker.
+        A pytree like `grads`, with the same sharding. The result is identical on every worker.
 
     Raises:
-        Refused: If it is called under `jax.vmap` or `jax.grad`, or under `jax.pmap` or `shard_map` on several
-            devices, or if this worker's initial parameters differ from the run's and the script has not read
-            `share.params`.
+        Refused: If `average` is called under `jax.vmap` or `jax.grad`, or under `jax.pmap` or `shard_map` on
+            several devices. Also raised if this worker's initial parameters differ from the run's parameters
+            and the script has not read `share.params`.
 
     Example:
         grads = windlass.jax.average(jax.grad(loss_fn)(params, x, y), examples=len(x))
@@ -197,8 +206,7 @@ def _is_float(leaf: Any) -> bool:
     return isinstance(leaf, float) or (hasattr(leaf, "dtype") and jnp.issubdtype(leaf.dtype, jnp.inexact))
 
 
-def _average_on_host(examples: Any, leaves: list[Any]) -> list[Any]:
-    arrays = [np.asarray(leaf) for leaf in leaves]
+def _average_on_host(examples: Any, arrays: list[Any]) -> list[Any]:
     # A compiled step may also run outside a training, for example to warm up.
     if _latest is None or _latest.exchange is None or _latest.strategy.is_finished:
         return arrays

@@ -40,12 +40,16 @@ class Exchange:
                 self.error = error
         return [np.zeros_like(gradient) for gradient in gradients]
 
-    def average_updates(self, examples: int, updates: Arrays) -> Arrays:
-        """Returns the mean of the changes that the workers' steps have made."""
-        return self._average(updates, examples, examples, b"u")
+    def average_updates(self, examples: int, updates: Arrays, dtypes: list[str]) -> Arrays:
+        """Returns the mean of the changes that the workers' steps have made to parameters of these types."""
+        return self._average(updates, examples, examples, b"u", dtypes)
 
-    def _average(self, arrays: Arrays, weight: int, examples: int, kind: bytes) -> Arrays:
-        means, kinds = self._strategy.average_gradients(arrays, weight, examples, self.loss, note=kind)
+    def _average(
+        self, arrays: Arrays, weight: int, examples: int, kind: bytes, dtypes: list[str] | None = None
+    ) -> Arrays:
+        means, kinds = self._strategy.average_gradients(
+            arrays, weight, examples, self.loss, note=kind, dtypes=dtypes
+        )
         if set(kinds) - {kind}:
             raise refused(
                 "only some workers called windlass.jax.average() in this step",

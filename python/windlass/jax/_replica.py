@@ -69,6 +69,9 @@ class TreeReplica(Replica):
     def _all_kinds(self) -> dict[str, Kind]:
         return self._kinds
 
+    def dtypes(self) -> dict[str, str]:
+        return {name: str(self._dtype(name)) for name in self._places}
+
     def read(self, names: Collection[str]) -> Named:
         return {name: _to_numpy(self._leaves[self._places[name]]) for name in names}
 

@@ -171,7 +171,8 @@ class Training:
         else:
             names = [name for name, kind in replica.kinds().items() if kind is Kind.PARAMETER]
             updates = [np.asarray(array - self._base[name]) for name, array in replica.read(names).items()]
-            means = exchange.average_updates(weight, updates)
+            dtypes = replica.dtypes()
+            means = exchange.average_updates(weight, updates, [dtypes[name] for name in names])
             replica.write({name: self._base[name] + mean for name, mean in zip(names, means, strict=True)})
             if any(mean.any() for mean in means):
                 note(

@@ -17,21 +17,25 @@ if not is_alone():
 class Share(keras.callbacks.Callback):  # type: ignore[misc]
     """A callback that makes all workers train one model. List it before `TensorBoard`.
 
-    In sync mode, the workers average their gradients before the optimizer sees them. In the other modes, each
-    worker runs its own optimizer and pushes the change, after every batch or, in federated modes, after every
-    epoch. Each `fit` starts from the weights of rank 0, and ends with the same weights on every worker. After
-    a restart, `fit` continues at the checkpoint. Without the launcher, the callback does nothing.
+    In sync mode, the workers average their gradients before the optimizer applies them. In the other modes,
+    each worker runs its own optimizer and pushes the change in its weights. A worker pushes after every
+    batch, or after every epoch in federated modes. Each `fit` starts from the weights of rank 0, and ends
+    with the same weights on every worker. After a restart, `fit` continues at the checkpoint. Without the
+    launcher, the callback does nothing.
 
     At a site of a study, every global model is evaluated on the `validation_data` or `validation_split` of
     `fit`, and the metrics are sent to the organizer.
 
     Args:
-        batch_size: The size of a batch, if Keras cannot tell it in advance, as with a `PyDataset`. It only
-            determines how often the model is evaluated. Examples are counted from the batches themselves.
+        batch_size: The size of a batch, if Keras cannot determine the size in advance, as with a `PyDataset`.
+            This argument only determines how often the model is evaluated. Examples are counted from the
+            batches themselves.
         evaluate: A function that takes the model and returns an accuracy or a dict of metrics, as
-            `model.evaluate(x, y, return_dict=True)` does. A separate process calls it during training.
+            `model.evaluate(x, y, return_dict=True)` does. A separate process calls the function during
+            training.
         local: In federated modes, the names of the weights that stay with this worker, such as
-            `["*head/*"]`, where `*` matches any text. They are never sent, but its final model has them.
+            `["*head/*"]`, where `*` matches any text. These weights are never sent, but this worker's final
+            model includes them.
 
     Raises:
         Refused: From `fit`, if the model differs between workers, the version of Keras is not supported, or

@@ -114,15 +114,15 @@ def _split_step(model: Any) -> Callable[[Any], Any]:
 
 def _average_on_jax(gradients: Any) -> Any:
     import jax
-    from jax.experimental import io_callback
+
+    from .._runtime._jax_callback import call_in_order
 
     leaves, structure = jax.tree.flatten(gradients)
-    shapes = [jax.ShapeDtypeStruct(x.shape, x.dtype) for x in leaves]  # type: ignore[no-untyped-call]
+    return jax.tree.unflatten(structure, call_in_order(_average_arrays, leaves))
 
-    def average(*arrays: Any) -> Any:
-        return exchange.average([np.asarray(array) for array in arrays])[0]
 
-    return jax.tree.unflatten(structure, io_callback(average, shapes, *leaves, ordered=True))
+def _average_arrays(arrays: list[Any]) -> list[Any]:
+    return exchange.average(arrays)[0]
 
 
 def _average_on_torch(gradients: Sequence[Any], variables: Sequence[Any]) -> list[Any]:
@@ -131,7 +131,8 @@ def _average_on_torch(gradients: Sequence[Any], variables: Sequence[Any]) -> lis
         np.zeros(variable.shape, np.float32) if gradient is None else to_numpy(gradient)
         for gradient, variable in zip(gradients, variables, strict=True)
     ]
-    means, notes = exchange.average(arrays, bytes(gradient is not None for gradient in gradients))
+    own = bytes(gradient is not None for gradient in gradients)
+    means, notes = exchange.average(arrays, own, [variable.dtype for variable in variables])
     return [
         keras.ops.convert_to_tensor(mean, variable.dtype) if any(is_used) else None
         for mean, variable, *is_used in zip(means, variables, *notes, strict=True)
@@ -145,7 +146,8 @@ def _average_on_tensorflow(gradients: Sequence[Any]) -> list[Any]:
     sparse = [part for g in gradients if isinstance(g, tf.IndexedSlices) for part in (g.values, g.indices)]
 
     def average(*arrays: Any) -> Any:
-        means, _ = exchange.average([np.asarray(array) for array in arrays[: len(dense)]])
+        # TensorFlow may still read the means during the next exchange.
+        means = map(np.copy, _average_arrays([np.asarray(array) for array in arrays[: len(dense)]]))
         pairs = list(zip(arrays[len(dense) :: 2], arrays[len(dense) + 1 :: 2], strict=True))
         return [*means, *(part for pair in exchange.concatenate(pairs) for part in pair)]
 

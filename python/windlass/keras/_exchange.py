@@ -39,14 +39,16 @@ class Exchange:
                 "the model; or average the updates instead with `--sync-every 1`",
             )
 
-    def average(self, gradients: Sequence[NDArray[Any]], note: bytes = b"") -> tuple[Arrays, list[bytes]]:
+    def average(
+        self, gradients: Sequence[NDArray[Any]], note: bytes = b"", dtypes: Sequence[str] | None = None
+    ) -> tuple[Arrays, list[bytes]]:
         """Returns the mean gradients, and the notes of the workers that had a real batch."""
         self._calls += 1
         if self._error is None:
             try:
                 uncounted = self._examples if self._calls == 1 else 0
                 return self._strategy.average_gradients(
-                    gradients, self._examples, uncounted, self._loss, self._settings, note
+                    gradients, self._examples, uncounted, self._loss, self._settings, note, dtypes
                 )
             except Exception as error:
                 self._error = error

@@ -61,6 +61,9 @@ class KerasReplica(Replica):
             for name, kind in self._kinds.items()
         }
 
+    def dtypes(self) -> dict[str, str]:
+        return {name: weight.dtype for name, weight in self._weights.items()}
+
     def read(self, names: Collection[str]) -> Named:
         return dict(zip(names, self.values([self._weights[name] for name in names]), strict=True))
 

@@ -51,47 +51,47 @@ def join(
     """Joins the run. After this call, the training loop trains the model together with the other workers.
 
     Every worker gets the whole `state_dict` of rank 0. To train another model afterward, call `join` again.
-    Without the launcher, it returns `loader` and changes nothing.
+    Without the launcher, `join` returns `loader` and changes nothing.
 
     Args:
         model: The model to train, or a list of models.
         optimizer: The model's optimizer, or a list of optimizers.
         loader: The training `DataLoader`, or another iterable of batches.
         share: How workers combine their work. With `"average"`, `backward()` averages the gradients, and
-            every worker runs the script's optimizers. With `"updates"`, each worker runs them on its own
-            gradients and sends the change in its parameters. With `"gradients"`, the servers run the
+            every worker runs the script's optimizers. With `"updates"`, each worker runs the optimizers on
+            its own gradients and sends the change in its parameters. With `"gradients"`, the servers run the
             optimizer, which must be SGD, Adagrad, RMSprop, Adam or AdamW. `"auto"` takes the first of
             `"average"`, `"gradients"` and `"updates"` that the mode and the optimizer allow.
         buffers: `"mean"` averages floating-point buffers, such as BatchNorm statistics, across workers.
             `"own"` keeps all buffers local.
         local: In federated modes, the names of the parameters and buffers that stay with this worker, such as
-            `["head.*"]`, where `*` matches any text. They are never sent, but its final model has them.
-            A site also keeps the parameters of `optimizer` that are not part of `model`.
+            `["head.*"]`, where `*` matches any text. These tensors are never sent, but this worker's final
+            model includes them. A site also keeps the parameters of `optimizer` that are not part of `model`.
         evaluate: A function that takes `model` and returns an accuracy or a dict of metrics. A separate
-            process calls it during training, in eval mode and with gradients disabled.
-        validate: In federated modes, a function that takes `model` and returns its metrics on this
-            worker's held-out data, together with the number of examples: `{"accuracy": 0.9}, 500`. It is
-            called on every global model before local training, and on the final one, in eval mode and with
-            gradients disabled.
-        scheduler: A learning rate scheduler that steps after every optimizer step, or a list of them.
-            PyTorch's own schedulers are found and restored without this.
-        overlap: Whether to send each gradient as soon as `backward()` computes it. This selects
-            `"gradients"`, and the gradients must not be accumulated, clipped or scaled.
+            process calls the function during training, in eval mode and with gradients disabled.
+        validate: In federated modes, a function that takes `model` and returns the model's metrics on this
+            worker's held-out data, together with the number of examples: `{"accuracy": 0.9}, 500`. The
+            function is called on every global model before local training, and on the final model. It runs in
+            eval mode and with gradients disabled.
+        scheduler: A learning rate scheduler that steps after every optimizer step, or a list of such
+            schedulers. PyTorch's own schedulers are found and restored without this argument.
+        overlap: Whether to send each gradient as soon as `backward()` computes it. Passing True selects
+            `share="gradients"`, and the gradients must not be accumulated, clipped or scaled.
         partition: Pass False if the loader has only this worker's data. A `DistributedSampler` and the
-            results of `windlass.shard` and `split_dataset_by_node` are recognized without this.
+            results of `windlass.shard` and `split_dataset_by_node` are recognized without this argument.
         resume: Pass False if the script continues from its own checkpoints. After a restart, Windlass then
             skips nothing.
         labels: The class of each example, for `--partition`. Defaults to the dataset's `targets`.
 
     Returns:
         A loader that yields this worker's batches, or None if `loader` is None. While gradients are disabled,
-        it yields all batches.
+        the loader yields all batches.
 
     Raises:
         Refused: If the model differs between workers, or the arguments conflict with each other or with the
             launcher's flags.
-        RunEnded: If the servers cannot be reached. `backward()` and `optimizer.step()` also raise it if the
-            run fails.
+        RunEnded: If the servers cannot be reached. `backward()` and `optimizer.step()` also raise this error
+            if the run fails.
 
     Example:
         loader = windlass.torch.join(model, optimizer, loader)
@@ -130,13 +130,13 @@ def join(
 def validate_with(function: Callable[[], Any]) -> None:
     """Sets the `validate=` of a script that does not call `join`, such as a DDP or Accelerate script.
 
-    Call this before training begins. At a site, it replaces the validation of a Hugging Face or Lightning
-    trainer. Without the launcher, it has no effect.
+    Call this before training begins. At a site, `function` replaces the validation of a Hugging Face or
+    Lightning trainer. Without the launcher, this call has no effect.
 
     Args:
         function: Takes no arguments, and returns the model's metrics on held-out data, together with the
-            number of examples. It is called on each global model, in eval mode and with gradients disabled.
-            All processes of a site call it, and the result of process 0 counts.
+            number of examples. The function is called on each global model, in eval mode and with gradients
+            disabled. All processes of a site call the function, and the result of process 0 is used.
 
     Raises:
         Refused: If `function` is not callable, or training has begun.
@@ -154,7 +154,8 @@ def _as_list(value: Any) -> list[Any]:
 def finish(model: torch.nn.Module | Sequence[torch.nn.Module]) -> bool:
     """Waits for all workers to finish training, and loads the final parameters on every worker.
 
-    If rank 0 has loaded weights after its last step, such as those of the best epoch, they are the result.
+    If rank 0 has loaded weights after its last step, such as the weights of the best epoch, these weights
+    become the final parameters.
 
     Args:
         model: The model that was passed to `join`.
@@ -179,8 +180,8 @@ def finish(model: torch.nn.Module | Sequence[torch.nn.Module]) -> bool:
 def no_sync() -> Iterator[None]:
     """Lets `backward()` accumulate gradients without averaging them, like DDP's method of that name.
 
-    This only saves communication. The gradients are averaged by the next `backward()` outside the block, or
-    at the latest by `optimizer.step()`.
+    The only effect is to save communication. The gradients are averaged by the next `backward()` outside the
+    block, or at the latest by `optimizer.step()`.
 
     Returns:
         A context manager.

@@ -19,12 +19,12 @@ sys.modules.update({"windlass._table": _table, "windlass.torch._row_gradients": 
 class Embedding(TableModule):
     """A table that maps any 64-bit id to a vector, and creates rows as training needs them.
 
-    After `join`, the rows and their optimizer state are on the servers. Without the launcher, they are in
-    this process. The module has one small parameter, which stands for the rows and must be in the script's
-    optimizer. `optimizer.step()` then updates the rows that have a gradient.
+    After `join`, the rows and their optimizer state are on the servers. Without the launcher, the rows and
+    their optimizer state are in this process. The module has one small parameter, which stands for the rows
+    and must be in the script's optimizer. `optimizer.step()` then updates the rows that have a gradient.
 
     Args:
-        num: If given, ids must be from 0 to `num - 1`. This allocates nothing.
+        num: If given, ids must be from 0 to `num - 1`. Setting `num` allocates no memory.
         dim: The size of each vector.
         padding_idx: An id that reads as zeros and is never trained.
         max_norm: Must be None, because a lookup never changes rows.
@@ -34,19 +34,23 @@ class Embedding(TableModule):
         _weight: The initial rows, as in `from_pretrained`.
         _freeze: Whether the rows are excluded from training.
         device: The device of the returned vectors.
-        dtype: Their type: float32, float16 or bfloat16. The rows are always stored as float32.
+        dtype: The dtype of the returned vectors: float32, float16 or bfloat16. The rows are always stored as
+            float32.
         num_embeddings: PyTorch's name for `num`.
         embedding_dim: PyTorch's name for `dim`.
-        optimizer: The optimizer of the rows. By default, it is the script's, with the same hyperparameters,
-            which must then be SGD without momentum, Adagrad, Adam or AdamW. `"row-adagrad"` stores only one
-            accumulator per row.
-        lr: A constant learning rate for the rows. By default, they follow their parameter group.
-        weight_decay: The weight decay of the rows that a step updates. The default is that of the parameter
-            group, or if `optimizer` is given, 0.01 for `"adamw"` and otherwise 0.
+        optimizer: The optimizer of the rows. By default, the rows use the script's optimizer with the same
+            hyperparameters. The script's optimizer must then be SGD without momentum, Adagrad, Adam or AdamW.
+            `"row-adagrad"` stores only one accumulator per row.
+        lr: A constant learning rate for the rows. By default, the rows use the learning rate of their
+            parameter group.
+        weight_decay: The weight decay of the rows that a step updates. The default is the weight decay of the
+            parameter group. If `optimizer` is given, the default is instead 0.01 for `"adamw"` and otherwise
+            0.
         init_range: Rows start uniformly distributed between `-init_range` and `init_range`.
         admit_after: An id gets a row only once it has occurred in this many steps.
-        expire_after: An id is forgotten after this many consecutive steps without it.
-        max_rows: The most rows to keep. Those that have gone longest without an update are evicted.
+        expire_after: An id is forgotten after this many consecutive steps in which the id does not occur.
+        max_rows: The maximum number of rows to retain. The rows that have gone longest without an update are
+            evicted.
 
     Raises:
         ValueError: If an argument is out of range or unsupported.
@@ -116,11 +120,12 @@ class EmbeddingBag(TableModule):
 class EmbeddingCollection(torch.nn.ModuleDict):
     """A `ModuleDict` of tables that looks up all of them in one round trip to the servers.
 
-    Call it with a dict that has, for some or all of the names, a tensor of ids or a tuple of the table's
-    arguments. It returns a dict of the tables' outputs, without running their forward hooks.
+    Call the collection with a dict whose keys are some or all of the tables' names. Each value is a tensor of
+    ids, or a tuple of that table's arguments. The call returns a dict of the tables' outputs, without running
+    the tables' forward hooks.
 
-    The tables that are not frozen share one new parameter, so create the optimizer afterward. Each table
-    retains its own settings, such as `dim`, `optimizer` and `lr`.
+    The tables that are not frozen share one new parameter, so create the optimizer after the collection. Each
+    table retains its own settings, such as `dim`, `optimizer` and `lr`.
 
     Args:
         tables: An `Embedding` or `EmbeddingBag` for each name. Several names may have the same table.
@@ -182,14 +187,15 @@ class EmbeddingCollection(torch.nn.ModuleDict):
 def dense_state_dict(model: torch.nn.Module) -> dict[str, Any]:
     """Returns a `state_dict` for the same model built with `torch.nn.Embedding` and `EmbeddingBag`.
 
-    Each table becomes a float32 `weight` matrix with a row for every id, which must fit into this process's
-    memory. An id that has not been trained gets the vector that the table returns for it.
+    Each table becomes a float32 `weight` matrix with a row for every id. The matrix must fit into this
+    process's memory. An id that has not been trained gets the vector that the table returns for that id.
 
     Args:
         model: A table, or a model that contains tables.
 
     Returns:
-        The model's tensors by name. A collection has the names of a `torch.nn.ModuleDict`.
+        The model's tensors by name. The tables of an `EmbeddingCollection` are named as in a
+        `torch.nn.ModuleDict`.
 
     Raises:
         Refused: If a table was created without `num_embeddings`.

@@ -20,11 +20,11 @@ def load(model: nn.Module | Sequence[nn.Module], path: str | os.PathLike[str]) -
 
     Args:
         model: A model with the same architecture, or the list of models that was passed to `join`.
-        path: A run directory, or a model file. The tables are read from the file next to it.
+        path: A run directory, or a model file. The tables are read from the file next to the model file.
 
     Raises:
         Refused: If the files cannot be read.
-        RuntimeError: If they do not fit the model, as in `load_state_dict`.
+        RuntimeError: If the files do not match the model, as in `load_state_dict`.
 
     Example:
         model = Recommender()

@@ -1,5 +1,6 @@
 //! Builds an example of every message, and corrupts bytes at random.
 
+use windlass_common::codec::Precision;
 use windlass_common::embedding::RecordKind;
 use windlass_common::ids::{
     ClientId, Examples, GroupId, Sequence, ServerId, ShardId, Stage, Step, TableId, Version, WorkerId,
@@ -124,6 +125,7 @@ fn questions() -> Vec<ControlRequest> {
             shape: vec![2, 3],
             is_statistic: false,
             is_frozen: false,
+            precision: Precision::Bfloat16,
         }]),
         ControlRequest::Validated { round: Some(0), examples: 10, metrics: metrics(), coverage: None },
         ControlRequest::Reached(windlass_common::records::Milestone::Ready {
@@ -223,7 +225,7 @@ fn to_shard() -> Vec<Body> {
         window: 1,
         weight: 1.0,
         is_finite: true,
-        segments: vec![Segment { elements: 2, bytes: 8 }],
+        segments: vec![Segment { elements: 2, bytes: 8, precision: Precision::Float32 }],
         opaque: OpaqueSize::default(),
         work: None,
         can_sum: false,

@@ -1,5 +1,6 @@
 //! Tests parsing of every plan format, and validation of a plan's share strategy and embedding tables.
 
+use windlass_common::codec::{Codec, Precision};
 use windlass_common::embedding::{DIM_MAX, RowOptimizer, TABLES_MAX};
 use windlass_common::optimizer::Sgd;
 use windlass_common::plan::{
@@ -24,6 +25,17 @@ fn older_plans_keep_their_format_and_have_no_strategy() {
         let plan = Plan::parse(text).unwrap();
         assert_eq!((plan.format, plan.training.share), (format, None));
     }
+}
+
+#[test]
+fn only_plans_since_format_19_send_tensors_in_their_own_precision() {
+    let old = Plan::parse(&FORMAT_3.replace("format = 3", "format = 18")).unwrap();
+    assert_eq!((old.format, old.codecs.push, old.codecs.pull), (18, Codec::F32, Codec::F32));
+    assert!(old.model.precisions.is_empty());
+    let mut plan = Plan { format: FORMAT, ..old };
+    plan.model.precisions = vec![Precision::Bfloat16; plan.model.variables.len()];
+    (plan.codecs.push, plan.codecs.pull) = (Codec::Native, Codec::Native);
+    assert_eq!(Plan::parse(&plan.to_text()), Ok(plan));
 }
 
 #[test]

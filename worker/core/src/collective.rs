@@ -15,6 +15,7 @@ mod tensor;
 use std::borrow::Cow;
 use std::ops::Range;
 
+use windlass_common::codec::{Codec, Precision};
 use windlass_common::ids::{ShardId, Step, WorkerId};
 use windlass_common::plan::Codecs;
 use windlass_common::wire::{
@@ -56,6 +57,8 @@ pub struct CallContext {
 pub struct Reduce<'a> {
     /// The elements, in pieces. With `is_gradient` each piece is a tensor.
     pub pieces: &'a [&'a [f32]],
+    /// The precision of each piece of a gradient. It may be empty if all are float32.
+    pub precisions: &'a [Precision],
     /// This member's weight in the mean. If it is 0, the elements are ignored.
     pub weight: f64,
     /// Opaque bytes that every member receives with the mean.
@@ -71,6 +74,8 @@ pub struct Reduce<'a> {
 pub struct InPlace {
     /// The lengths of the tensors, in the order in which they are supplied.
     pub lengths: Vec<usize>,
+    /// See [`Reduce::precisions`].
+    pub precisions: Vec<Precision>,
     /// This member's weight in the mean. See [`Reduce::weight`].
     pub weight: f64,
     /// The training work to count. See [`Reduce::work`].
@@ -151,7 +156,7 @@ impl<'a> Collective<'a> {
         let call = Self::new_reduce(
             context,
             buffers,
-            lengths,
+            (lengths, input.precisions.to_vec()),
             weight_and_work,
             input.is_gradient.then_some(compressor),
         );
@@ -162,11 +167,11 @@ impl<'a> Collective<'a> {
     /// same gradients, but they are [supplied](Self::supply) later, and then [the note](Self::supply_note). It cannot
     /// be [restarted](Self::restart).
     pub fn reduce_in_place(context: CallContext, input: InPlace, compressor: &'a mut Compressor) -> Self {
-        let InPlace { lengths, weight, work } = input;
+        let InPlace { lengths, precisions, weight, work } = input;
         Self::new_reduce(
             context,
             ReduceBuffers::InPlace(Vec::new()),
-            lengths,
+            (lengths, precisions),
             (weight, work),
             Some(compressor),
         )
@@ -176,20 +181,24 @@ impl<'a> Collective<'a> {
     fn new_reduce(
         mut context: CallContext,
         buffers: ReduceBuffers<'a>,
-        lengths: Vec<usize>,
+        (lengths, precisions): (Vec<usize>, Vec<Precision>),
         weight_and_work: (f64, Option<CallWork>),
         compressor: Option<&'a mut Compressor>,
     ) -> Self {
-        let compressor = compressor.filter(|_| context.codecs != Codecs::default());
+        let Codecs { push, pull } = context.codecs;
+        let precisions =
+            Precision::list(precisions.into_iter().filter(|_| [push, pull].contains(&Codec::Native)));
+        let compressor = compressor.filter(|_| push != pull || push.compresses());
         let tensors = compressor.is_some().then(|| chunking::hash_lengths(&lengths));
         let operation = CollectiveOp::Mean { elements: lengths.iter().sum::<usize>() as u64, tensors };
         context.chunking = context.chunking.fitted_to(&operation);
-        let mut chunks = context.chunking.split(&lengths, compressor.is_some());
+        let mut chunks = context.chunking.split(&lengths, compressor.is_some() || !precisions.is_empty());
         if context.chunking.is_summed(&operation) {
             chunks.insert(0, Vec::new());
         }
         let call = Self::new(context, operation, &[], 0, chunks.len());
-        let elements = ReduceElements::new(buffers, (lengths, chunks), weight_and_work, compressor);
+        let elements =
+            ReduceElements::new(buffers, (lengths, precisions, chunks), weight_and_work, compressor);
         Self { elements: Some(elements), has_note: false, ..call }
     }
 

@@ -62,8 +62,8 @@ pub struct Encoder {
     /// Where each variable lies in the flat buffer.
     variables: Vec<Range<usize>>,
     parameter_count: usize,
-    /// Which variables are running statistics; empty if none is. They are sent exactly, and have no residual.
-    is_statistic: Vec<bool>,
+    /// The codec of each variable. Running statistics are sent exactly, and have no residual.
+    variable_codecs: Vec<Codec>,
     /// Which variables the latest push omits; empty if it has all.
     is_omitted: Vec<bool>,
     /// Where each shard's slices lie in the flat gradient.
@@ -122,13 +122,17 @@ impl Encoder {
             .collect();
         let pending_residual = AlignedFloats::zeros(if codec.is_biased() { parameter_count } else { 0 });
         let factored = (codec == Codec::Factors).then(|| FactoredSlices::new(&slice_map));
-        let shards = placement.shards() as usize;
+        let (shards, mut variable_codecs) =
+            (placement.shards() as usize, vec![codec; layout.variables().len()]);
+        for slice in (0..shards).flat_map(|shard| slice_map.shard_slices(shard)) {
+            variable_codecs[slice.variable.index()] = slice.part.codec(codec);
+        }
         Self {
             codec,
             seed,
             variables: layout.ranges().collect(),
             parameter_count,
-            is_statistic: Vec::new(),
+            variable_codecs,
             is_omitted: Vec::new(),
             slice_map,
             byte_ranges,
@@ -160,8 +164,7 @@ impl Encoder {
 
     /// Creates the push encoder that a run's plan specifies.
     pub fn from_plan(plan: &Plan, layout: &Layout, placement: &Placement) -> Self {
-        let is_statistic = plan.model.statistics();
-        let encoder = Self { is_statistic, ..Self::new(plan.codecs.push, plan.seed, layout, placement) };
+        let encoder = Self::new(plan.codecs.push, plan.seed, layout, placement);
         if AckPolicy::from_plan(plan) == AckPolicy::HeldInRound { encoder.with_rounds() } else { encoder }
     }
 
@@ -384,9 +387,8 @@ impl Encoder {
         for (variable, range) in (0_u32..).zip(&self.variables) {
             let purpose = RngPurpose::PushRounding { source: client.0, variable, step: step.0 };
             let values = gradient.map_or(&[][..], |gradient| &gradient[range.clone()]);
-            let is_exact =
-                self.omits(variable as usize) || self.is_statistic.get(variable as usize) == Some(&true);
-            let codec = if is_exact { Codec::F32 } else { self.codec };
+            let index = variable as usize;
+            let codec = if self.omits(index) { Codec::F32 } else { self.variable_codecs[index] };
             self.prepared_codecs.push(codec.prepare(values, self.seed, purpose, &mut self.scratch));
         }
     }

@@ -1,4 +1,4 @@
-//! Transfers the full parameters, in exact `f32`, and a script's state between a worker and the shards.
+//! Transfers the exact parameters and a script's state between a worker and the shards.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -10,7 +10,9 @@ use windlass_common::blob::even_part;
 use windlass_common::embedding::Tables;
 use windlass_common::ids::ShardId;
 use windlass_common::slice_map::SliceMap;
-use windlass_common::wire::{Body, Constants, Fetch, PublicationId, STATE_BYTES_MAX, WorkCounts};
+use windlass_common::wire::{
+    Body, Constants, Fetch, PayloadSlice, PublicationId, STATE_BYTES_MAX, WorkCounts,
+};
 
 use super::control_stream::summarize;
 use super::error::ClientError;
@@ -39,16 +41,20 @@ pub(super) async fn upload(
     let state_map = &PieceMap::new(state.iter().map(|piece| piece.len()));
     let state_bytes = has_state.then_some(state_map.total() as u64);
     let to_shard = |shard: ShardId| async move {
-        let mut parts: Vec<&[u8]> = Vec::new();
-        let mut omitted = Vec::new();
+        let (mut pieces, mut omitted) = (Vec::new(), Vec::new());
         for slice in slice_map.shard_slices(shard.index()) {
             for (piece, at) in parameter_map.locate(slice.flat.clone()) {
                 match parameters[piece].get(at) {
-                    Some(elements) => parts.push(cast_slice(elements)),
+                    Some(elements) => pieces.push((slice.part, elements)),
                     None => omitted.push(slice.index as u32),
                 }
             }
         }
+        let narrowed = PayloadSlice::encode_exactly(&pieces);
+        let mut parts: Vec<&[u8]> = match &narrowed {
+            Some(bytes) => vec![bytes],
+            None => pieces.iter().map(|(_, elements)| cast_slice(elements)).collect(),
+        };
         let own_state = state_map.locate(even_part(state_bytes.unwrap_or(0), route.shards(), shard.0));
         parts.extend(own_state.map(|(piece, at)| &state[piece][at]));
         let payload_bytes = parts.iter().map(|part| part.len() as u64).sum();

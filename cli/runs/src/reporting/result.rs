@@ -1,6 +1,6 @@
 //! Converts the record of a run to a run of the report.
 
-use windlass_common::codec::{Codec, Patch};
+use windlass_common::codec::{Codec, Patch, Precision};
 use windlass_common::metric::Metric;
 use windlass_common::plan::{Mode, Plan, ROUNDS_MAX, Sampler};
 use windlass_common::records::{
@@ -333,5 +333,13 @@ fn total_traffic(summary: &Summary) -> TrafficTotals {
 fn separate_download(plan: &Plan) -> Option<u64> {
     plan.mode.local().filter(|_| plan.study.is_none() && plan.clients.count > plan.cluster.workers)?;
     let codec = if Patch::for_codec(plan.codecs.pull).is_some() { Codec::F32 } else { plan.codecs.pull };
-    Some(plan.model.variables.iter().map(|variable| codec.bytes_max(variable.shape.iter().product())).sum())
+    let codec_of = |index| codec.for_precision(Precision::at(&plan.model.precisions, index));
+    Some(
+        plan.model
+            .variables
+            .iter()
+            .enumerate()
+            .map(|(index, variable)| codec_of(index).bytes_max(variable.len()))
+            .sum(),
+    )
 }

@@ -4,6 +4,7 @@
 
 use std::fmt::Display;
 
+use windlass_common::codec::Codec;
 use windlass_common::optimizer::Optimizer;
 use windlass_common::plan::{
     AggregationRule, CUSTOM_MODEL, Cadence, Checkpoints, ClientWeighting, Clients, Cluster, Codecs, Data,
@@ -296,8 +297,12 @@ impl List {
             self.add("sync-every", every);
             self.add_unless("in-flight", in_flight, 1);
         }
-        self.add_unless("push-codec", push, Codecs::default().push);
-        self.add_unless("pull-codec", pull, Codecs::default().pull);
+        for (flag, codec) in [("push-codec", push), ("pull-codec", pull)] {
+            // For a float32 model, `f32` is what `native` has become.
+            if codec.compresses() || !plan.model.precisions.is_empty() {
+                self.add_unless(flag, codec, Codec::Native);
+            }
+        }
         self.add_unless("no-overlap", !overlap, false);
         self.add_unless("balance", balance, false);
         self.of(SettingKind::Derived).add(
@@ -317,7 +322,7 @@ impl List {
 
     fn model(
         &mut self,
-        Model { name, variables: _, updates: _, untrained: _, tables }: &Model,
+        Model { name, variables: _, updates: _, precisions: _, untrained: _, tables }: &Model,
         summary: &Summary,
     ) {
         let tables = (name == CUSTOM_MODEL && !tables.is_empty())

@@ -1,6 +1,6 @@
 //! Chooses the flags that address the largest cause of lost time in a comparison.
 
-use windlass_common::plan::{Codecs, Mode, Plan, StepTime};
+use windlass_common::plan::{Mode, Plan, StepTime};
 use windlass_report::format::compact_number;
 use windlass_report::{Cause, Comparison, ModeResult, Outcome as RunStatus, largest_causes};
 use windlass_runs::reporting::Row;
@@ -69,7 +69,7 @@ impl Subject<'_> {
         let has_random_steps =
             plan.heterogeneity.step_time.is_some_and(|time| !matches!(time, StepTime::Const { .. }));
         match cause {
-            Cause::SlowLink if plan.codecs == Codecs::default() && !plan.has_tables() => {
+            Cause::SlowLink if !plan.codecs.compress() && !plan.has_tables() => {
                 Some(format!("{} {}", self.set(Flag::PushCodec, "int8")?, self.set(Flag::PullCodec, "int8")?))
             }
             Cause::Stragglers(_) | Cause::Waiting if self.facts.could_balance => {

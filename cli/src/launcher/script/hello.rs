@@ -4,7 +4,6 @@ use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 use serde_json::json;
-use windlass_common::codec::Codec;
 use windlass_common::ids::WorkerId;
 use windlass_common::plan::{Cadence, Membership, Mode, Partition, Plan, ShareStrategy};
 use windlass_hosts::Hardware;
@@ -155,7 +154,7 @@ impl Hello {
                 && plan.cluster.membership == Membership::Fixed
                 && !plan.tolerates_lost_workers(),
             has_client_privacy: plan.aggregator.privacy.is_some(),
-            is_compressed: [plan.codecs.push, plan.codecs.pull] != [Codec::F32; 2],
+            is_compressed: plan.codecs.compress(),
             overlaps: plan.training.overlap,
             overlap_request: options.overlap,
             balances: plan.training.balance,

@@ -9,6 +9,7 @@ use std::path::Path;
 use safetensors::tensor::TensorView;
 use safetensors::{Dtype, SafeTensors};
 use serde::{Deserialize, Serialize};
+use windlass_common::codec::Precision;
 use windlass_common::exit::Exit;
 use windlass_common::layout::{Initializer, Variable};
 use windlass_common::plan::{ShareStrategy, UpdateRule};
@@ -31,6 +32,8 @@ struct Metadata {
     /// The names of the variables, in order.
     variables: Vec<String>,
     updates: Vec<UpdateRule>,
+    #[serde(default)]
+    precisions: Vec<Precision>,
     #[serde(default)]
     frozen: Vec<String>,
     untrained: String,
@@ -69,6 +72,7 @@ pub(crate) fn write(out: &Path, declared: &Declared, others: &Path) -> Outcome<(
             format: FORMAT,
             variables: spec.variables.iter().map(|variable| variable.name.clone()).collect(),
             updates: spec.updates.clone(),
+            precisions: spec.precisions.clone(),
             frozen: spec.frozen.clone(),
             untrained: spec.untrained.clone(),
             knows_examples: spec.examples > 0,
@@ -127,6 +131,7 @@ impl Description {
         ModelSpec {
             variables: variables.iter().filter_map(variable).collect(),
             updates: updates.clone(),
+            precisions: self.metadata.precisions.clone(),
             frozen: self.metadata.frozen.clone(),
             untrained: untrained.clone(),
             examples: (*knows_examples).into(),

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use windlass_checkpoint::file_digest;
-use windlass_common::codec::{Codec, Patch};
+use windlass_common::codec::Patch;
 use windlass_common::exit::Exit;
 use windlass_common::ids::Step;
 use windlass_common::plan::Plan;
@@ -93,7 +93,7 @@ impl Results {
             summary::write(&self.directory, &summary)?;
         }
         let (best_round, codec) = (self.best.finish(final_round)?, self.plan.codecs.pull);
-        if best_round.is_some() && codec != Codec::F32 && Patch::for_codec(codec).is_none() {
+        if best_round.is_some() && codec.compresses() && Patch::for_codec(codec).is_none() {
             remark(&format!(
                 "note: the sites validated the best model rounded to {codec}, but its file is not rounded"
             ));

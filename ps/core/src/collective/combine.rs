@@ -27,13 +27,13 @@ pub(crate) fn decode(chunk: &Chunk, payload: Blob, codec: Codec) -> Result<(Arc<
     if encoded.is_empty() && (!chunk.has_elements() || chunk.segments.is_empty()) {
         return Ok((Arc::default(), payload));
     }
-    if codec == Codec::F32 {
+    if chunk.is_f32(codec) {
         return Ok((Arc::clone(payload.words()), opaque.into()));
     }
     let (mut elements, mut start) = (vec![0.0; chunk.elements() as usize], 0);
     for segment in &chunk.segments {
         let (bytes, end) = (&encoded[..segment.bytes as usize], start + segment.elements as usize);
-        let decoded = codec.decode(bytes, &mut elements[start..end]);
+        let decoded = codec.for_precision(segment.precision).decode(bytes, &mut elements[start..end]);
         decoded.map_err(|error| Reject::Undecodable { reason: error.to_string() })?;
         (encoded, start) = (&encoded[bytes.len()..], end);
     }
@@ -75,8 +75,7 @@ pub(super) fn reduce(
             Err(terms) => sum::add(terms, len, divisor),
         }
     };
-    let segments = &contributions.values().next()?.chunk.segments;
-    Some(encode(result.unwrap_or_else(|| vec![0.0; len]), segments, codec))
+    Some(encode(result.unwrap_or_else(|| vec![0.0; len]), &contributions.values().next()?.chunk, codec))
 }
 
 /// Reduces the members' opaque bytes elementwise, in rank order. All inputs have the same length.
@@ -90,17 +89,22 @@ fn reduce_tensors(
     Blob::filled(len, |out| elementwise::reduce(element, reduction, &tensors, out))
 }
 
-fn encode(mean: Vec<f32>, segments: &[Segment], codec: Codec) -> Blob {
-    if codec == Codec::F32 {
+/// Encodes the mean of a chunk, in the chunk's segments.
+fn encode(mean: Vec<f32>, chunk: &Chunk, codec: Codec) -> Blob {
+    if chunk.is_f32(codec) {
         let bytes = 4 * mean.len();
         return Blob::from_words(mean, bytes);
     }
-    let (mut encoded, mut segment_bytes, mut rest) = (Vec::new(), Vec::new(), &mean[..]);
-    for segment in segments {
-        let (elements, later) = rest.split_at(segment.elements as usize);
-        codec.encode_alone(elements, &mut segment_bytes);
-        encoded.extend_from_slice(&segment_bytes);
-        rest = later;
-    }
-    encoded[..].into()
+    let bytes = |segment: &Segment| {
+        codec.for_precision(segment.precision).bytes_max(segment.elements.into()) as usize
+    };
+    Blob::filled(chunk.segments.iter().map(bytes).sum(), |mut out| {
+        let mut rest = &mean[..];
+        for segment in &chunk.segments {
+            let elements = rest.split_off(..segment.elements as usize).expect("the mean has every segment");
+            let encoded =
+                out.split_off_mut(..bytes(segment)).expect("the payload has room for every segment");
+            codec.for_precision(segment.precision).encode_piece(elements, 0, elements.len(), encoded);
+        }
+    })
 }

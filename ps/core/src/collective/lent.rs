@@ -4,7 +4,7 @@ use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
 
-use windlass_common::wire::Chunk;
+use windlass_common::wire::{Chunk, Codec};
 
 /// The elements of a chunk, in memory that the shard returns by dropping them.
 #[derive(Clone)]
@@ -13,7 +13,9 @@ pub struct LentElements(Arc<dyn AsRef<[f32]> + Send + Sync>);
 impl LentElements {
     /// Whether a chunk's payload consists only of floats that are summed, so that it can be lent.
     pub fn suit(chunk: &Chunk) -> bool {
-        chunk.call.operation.summable_elements().is_some() && chunk.note_bytes() == 0
+        chunk.call.operation.summable_elements().is_some()
+            && chunk.note_bytes() == 0
+            && chunk.is_f32(Codec::Native)
     }
 
     /// Wraps the owner of the elements.

@@ -11,16 +11,25 @@ use super::ChunkContribution;
 pub(super) fn find(contributions: &BTreeMap<WorkerId, ChunkContribution>) -> Option<Reject> {
     let (&first, ChunkContribution { chunk: expected, .. }) = contributions.first_key_value()?;
     let (&second, other) = contributions.iter().find(|(_, own)| !chunks_match(&own.chunk, expected))?;
-    let (first_call, second_call) =
-        (describe(&expected.call, &other.chunk.call), describe(&other.chunk.call, &expected.call));
+    let described = |own: &Chunk, other: &Chunk| {
+        let precisions =
+            |chunk: &Chunk| Vec::from_iter(chunk.segments.iter().map(|segment| segment.precision));
+        match own.call == other.call && precisions(own) != precisions(other) {
+            true => format!("{} (with tensors of the types {:?})", own.call.tag, precisions(own)),
+            false => describe(&own.call, &other.call),
+        }
+    };
+    let (first_call, second_call) = (described(expected, &other.chunk), described(&other.chunk, expected));
     Some(Reject::CallMismatch { first, first_call, second, second_call })
 }
 
 fn chunks_match(a: &Chunk, b: &Chunk) -> bool {
-    let lengths = |chunk: &Chunk| Vec::from_iter(chunk.segments.iter().map(|segment| segment.elements));
+    let shape = |chunk: &Chunk| {
+        Vec::from_iter(chunk.segments.iter().map(|segment| (segment.elements, segment.precision)))
+    };
     let reduced =
         |chunk: &Chunk| matches!(chunk.call.operation, CollectiveOp::Combine { .. }).then_some(chunk.opaque);
-    a.call == b.call && lengths(a) == lengths(b) && reduced(a) == reduced(b)
+    a.call == b.call && shape(a) == shape(b) && reduced(a) == reduced(b)
 }
 
 /// Describes a call by its tag. If `other` has the same tag, adds the details that distinguish the two calls.

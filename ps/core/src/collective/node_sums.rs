@@ -15,9 +15,9 @@ use std::sync::Arc;
 use windlass_common::blob::Blob;
 use windlass_common::ids::{Incarnation, WorkerId};
 use windlass_common::plan::Codecs;
-use windlass_common::wire::{CallId, Chunk, ChunkResult, NodeSum, Reject, WINDOW_MAX};
+use windlass_common::wire::{CallId, Chunk, ChunkResult, Codec, NodeSum, Reject, WINDOW_MAX};
 
-use super::sum;
+use super::{combine, sum};
 use crate::shard::Reply;
 use crate::{SessionId, Time};
 
@@ -142,8 +142,12 @@ fn sum_chunks(summands: Vec<WorkerChunk>) -> Option<Effect> {
     let (mut chunks, mut terms, mut notes) = (Vec::new(), Vec::new(), Vec::new());
     for WorkerChunk { worker, incarnation, chunk, payload, .. } in summands {
         let (_, weight) = sum::size_and_weight(&chunk);
-        terms.extend((weight > 0.0).then(|| (sum::Term::Owned(Arc::clone(payload.words())), weight as f32)));
         notes.extend_from_slice(&payload[payload.len() - chunk.note_bytes()..]);
+        let elements = match chunk.is_f32(Codec::Native) {
+            true => Arc::clone(payload.words()),
+            false => combine::decode(&chunk, payload, Codec::Native).ok()?.0,
+        };
+        terms.extend((weight > 0.0).then_some((sum::Term::Owned(elements), weight as f32)));
         chunks.push((worker, incarnation, chunk));
     }
     let header = NodeSum { chunks };

@@ -26,7 +26,7 @@ pub struct ShardShape {
 impl ShardShape {
     /// The shape of one shard of a placement.
     pub fn new(placement: &Placement, shard: ShardId, codecs: Codecs) -> Self {
-        Self { shard, parts: parts_of(placement, shard), codecs }
+        Self { shard, parts: placement.parts_of(shard), codecs }
     }
 
     /// Returns the total number of parameters in all slices.
@@ -41,7 +41,13 @@ impl ShardShape {
 
     /// Whether pushes stay encoded until `rule` applies them. That requires one codec for all slices.
     pub fn is_decoded_during_update(&self, rule: ApplyRule) -> bool {
-        rule.decodes_during_update(self.codecs.push) && !self.has_statistics()
+        self.common_push_codec().is_some_and(|codec| rule.decodes_during_update(codec))
+    }
+
+    /// The codec in which every slice is pushed, if they all have the same one.
+    pub fn common_push_codec(&self) -> Option<Codec> {
+        let mut codecs = self.parts.iter().map(|part| part.codec(self.codecs.push));
+        codecs.next().filter(|&first| codecs.all(|codec| codec == first))
     }
 
     /// Checks that a push lists every slice of this shard exactly once, in any order and with the correct
@@ -120,11 +126,6 @@ impl ShardShape {
         let found = self.parts.binary_search_by_key(&slice, |part| part.slice);
         found.map_err(|_| Reject::UnknownSlice { shard: self.shard, slice })
     }
-}
-
-pub(super) fn parts_of(placement: &Placement, shard: ShardId) -> Vec<PayloadSlice> {
-    let all = (0_u32..).zip(placement.slices());
-    all.filter(|(_, s)| s.shard == shard).map(|(slice, _)| placement.part(slice)).collect()
 }
 
 fn check_codec(expected: Codec, found: Codec) -> Result<(), Reject> {

@@ -80,8 +80,9 @@ impl StoredSlice {
         pull_codec: Option<Codec>,
         compute: impl FnOnce(UpdateBuffers<'_>),
     ) {
-        // A worker cannot fill gaps in a slice that is not in the codec of its payload.
-        let pull_codec = pull_codec.filter(|&codec| self.part.codec(codec) == codec);
+        // A worker cannot fill gaps in an f32 slice of a payload in another codec.
+        let can_have_gaps = |&codec: &Codec| codec == Codec::F32 || self.part.codec(codec) != Codec::F32;
+        let pull_codec = pull_codec.filter(can_have_gaps).map(|codec| self.part.codec(codec));
         let Self { rule, offset, current, state, spares, encoded, encode_buffers, block_ages, .. } = self;
         let (rule, offset, len) = (*rule, *offset, current.len());
         encode_buffers.recycle(encoded);

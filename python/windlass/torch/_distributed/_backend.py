@@ -12,11 +12,12 @@ import torch.distributed as dist
 from torch import Tensor
 
 from ..._windlass import Group, Residuals
+from .._model._replica import dtype_name
 from .._transfer import Handover, download, empty_on_host
 from ._checkpoints import is_saving_thread
 from ._collectives import Call, Reduction, op_name
 from ._link import WORLD, Link
-from ._memory import Bytes, describe, dtype_name, prepared, read, read_each, store, updating, writing
+from ._memory import Bytes, describe, prepared, read, read_each, store, updating, writing
 from ._messages import Route
 from ._sparse import can_sum_sparse, sum_sparse
 from ._uncompiled import uncompiled_methods

@@ -8,7 +8,8 @@ import torch
 import torch.distributed as dist
 
 from ..._windlass import Group
-from ._memory import Bytes, dtype_name
+from .._model._replica import dtype_name
+from ._memory import Bytes
 
 # Up to this size, reducing the whole input is faster than one call for each rank's part.
 _SMALL_BYTES = 256 << 10

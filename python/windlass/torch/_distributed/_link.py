@@ -104,7 +104,9 @@ class Link:
         if self.barrier("joining the run", is_fresh) and not is_fresh:
             self.launcher.restart()
 
-    def define_model(self, variables: list[tuple[str, tuple[int, ...], bool, bool]], activity: str) -> None:
+    def define_model(
+        self, variables: list[tuple[str, tuple[int, ...], str, bool, bool]], activity: str
+    ) -> None:
         """Has the servers start again with rank 0's variables. All ranks must call this together."""
         wait_for_saves()
         self.wait_for_collectives()

@@ -151,7 +151,10 @@ class LocalTrainer(Trainer):
         replica = DdpReplica(models, link.client.parameters_min())
         variables = Variables(replica, "updates")
         frozen = set(replica.names_of(Kind.FROZEN))
-        declared = [(n, shape, n in variables.statistics, n in frozen) for n, shape in variables.declared]
+        declared = [
+            (n, shape, dtype, n in variables.statistics, n in frozen)
+            for (n, shape), dtype in zip(variables.declared, variables.dtypes, strict=True)
+        ]
         link.define_model(declared, f"starting to train a model with {variables.layout.size} parameters")
         connection = Connection(link.launcher, link.client, variables, "updates", None)
         self._models, self._before_load = models, None

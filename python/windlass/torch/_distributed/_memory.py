@@ -8,6 +8,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from .._model._replica import dtype_name
 from .._transfer import download, empty_on_host, upload, wait_for_streams
 
 Bytes = NDArray[np.uint8]
@@ -38,11 +39,6 @@ def _unsupported_kind(tensor: torch.Tensor) -> str | None:
 def describe(tensor: torch.Tensor) -> str:
     """Returns what must be equal between the ranks, as in "3 float32 elements"."""
     return f"{tensor.numel()} {dtype_name(tensor.dtype)} elements"
-
-
-def dtype_name(dtype: torch.dtype) -> str:
-    """Returns a name such as "float32"."""
-    return str(dtype).removeprefix("torch.")
 
 
 def read(tensor: torch.Tensor) -> Bytes:

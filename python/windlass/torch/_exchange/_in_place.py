@@ -9,6 +9,7 @@ from ..._state._layout import Flat
 from ..._state._replica import Loss
 from ..._strategies import Average
 from .._compat import owns_memory
+from .._model._replica import dtype_name
 from .._transfer import DownloadQueue, upload
 from ._flat import flatten, gradient_of
 
@@ -81,8 +82,10 @@ class Exchange:
 
     def _begin(self, loss: Loss | None) -> None:
         lengths = [parameter.numel() * (1 + parameter.is_complex()) for parameter in self.parameters]
+        # The gradient of a parameter has the parameter's type, unless the script has set `grad_dtype`.
+        dtypes = [dtype_name(getattr(p, "grad_dtype", p.dtype) or torch.float32) for p in self.parameters]
         reported = None if loss is None else float(loss)
-        self._strategy.begin_in_place(lengths, self.weight, self._examples, reported)
+        self._strategy.begin_in_place(lengths, dtypes, self.weight, self._examples, reported)
         self._has_begun = True
 
     def _last_pieces(self) -> list[Flat]:

@@ -173,6 +173,9 @@ class TorchReplica(Replica):
     def outline(self) -> Named:
         return {name: _outline(tensor) for name, tensor in self._shared_tensors().items()}
 
+    def dtypes(self) -> dict[str, str]:
+        return {name: dtype_name(tensor.dtype) for name, tensor in self._shared_tensors().items()}
+
     def _measure(self, names: Collection[str], measure: Callable[[torch.Tensor], torch.Tensor]) -> Named:
         results = download([measure(self._contents(tensor)) for tensor in self._select(names)])
         return {name: result.numpy() for name, result in zip(names, results, strict=True)}
@@ -290,6 +293,11 @@ def to_numpy(tensor: torch.Tensor) -> NDArray[Any]:
     tensor = tensor.detach().cpu().resolve_conj()
     needs_widening = tensor.is_floating_point() and tensor.dtype not in _NUMPY_FLOATS
     return (tensor.float() if needs_widening else tensor).numpy()
+
+
+def dtype_name(dtype: torch.dtype) -> str:
+    """Returns a name such as `bfloat16`."""
+    return str(dtype).removeprefix("torch.")
 
 
 def local_part(tensor: Any) -> torch.Tensor:

@@ -108,6 +108,7 @@ async fn perform(client: &mut Client<'_>, oracle: &Oracle, index: usize, compres
             });
             let input = Reduce {
                 pieces: &pieces,
+                precisions: &[],
                 weight: *weight,
                 note: &note(&rank),
                 is_gradient: work.is_some(),
@@ -116,7 +117,7 @@ async fn perform(client: &mut Client<'_>, oracle: &Oracle, index: usize, compres
             let (context, mut out) = (client.context(None, "averaging"), vec![7.0; elements.len()]);
             // Mix in-place and out-of-place reduces in the same call.
             let gathered = if work.is_some() && !(index + position).is_multiple_of(3) {
-                let call = InPlace { lengths, weight: *weight, work };
+                let call = InPlace { lengths, precisions: Vec::new(), weight: *weight, work };
                 let (call, (lent, returned)) =
                     (Collective::reduce_in_place(context, call, compressor), lend(&pieces));
                 let gathered = client.call_while_supplying(call, lent, input.note).await;
@@ -167,7 +168,14 @@ async fn perform(client: &mut Client<'_>, oracle: &Oracle, index: usize, compres
         Action::Mismatch { elements } => {
             let mut out = vec![0.0; if rank == last { 700 } else { *elements }];
             let (zeros, context) = (out.clone(), client.context(None, "averaging"));
-            let input = Reduce { pieces: &[&zeros], weight: 1.0, note: &[], is_gradient: false, work: None };
+            let input = Reduce {
+                pieces: &[&zeros],
+                precisions: &[],
+                weight: 1.0,
+                note: &[],
+                is_gradient: false,
+                work: None,
+            };
             let failed = client.call(Collective::reduce(context, input, &mut out, compressor)).await;
             let is_named = matches!(failed, Err(Reject::CallMismatch { first: a, second: b, .. }) if (a, b) == (first, last));
             assert!(is_named, "{rank} expected a call mismatch, but got {failed:?}");

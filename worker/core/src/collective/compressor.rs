@@ -4,7 +4,7 @@
 //! finishes and its gradient has contributed to the mean, so a chunk that is resent has identical bytes.
 
 use windlass_common::blob::bytes_of_floats;
-use windlass_common::codec::{Codec, CodecScratch, PreparedCodec, Rounding};
+use windlass_common::codec::{Codec, CodecScratch, Precision, PreparedCodec, Rounding};
 use windlass_common::ids::WorkerId;
 use windlass_common::rng::RngPurpose;
 
@@ -81,7 +81,7 @@ impl Compressor {
     }
 
     /// Prepares the encoding of the call's next tensor. Returns whether it is finite.
-    pub(super) fn prepare(&mut self, piece: &[f32]) -> bool {
+    pub(super) fn prepare(&mut self, piece: &[f32], precision: Precision) -> bool {
         let mut tensor = piece;
         if self.codec.is_biased() {
             let start = self.corrected_gradient.len();
@@ -103,7 +103,7 @@ impl Compressor {
         let purpose = RngPurpose::PushRounding { source: self.worker.0, variable, step: self.calls };
         self.prepared_codecs.push(match tensor {
             [] => PreparedCodec::F32,
-            _ => self.codec.prepare(tensor, self.seed, purpose, &mut self.scratch),
+            _ => self.codec.for_precision(precision).prepare(tensor, self.seed, purpose, &mut self.scratch),
         });
         true
     }

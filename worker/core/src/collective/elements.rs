@@ -7,7 +7,7 @@
 use std::fmt;
 
 use windlass_common::blob::bytes_of_floats;
-use windlass_common::codec::Codec;
+use windlass_common::codec::{Codec, Precision};
 use windlass_common::wire::{CallWork, Segment};
 
 use super::chunking::PieceSpan;
@@ -76,6 +76,8 @@ pub(super) struct ReduceElements<'a> {
     buffers: ReduceBuffers<'a>,
     /// The number of elements in each input tensor, including those not yet supplied.
     lengths: Vec<usize>,
+    /// The precision of each tensor. It is empty if all are sent as f32, or in one codec.
+    precisions: Vec<Precision>,
     /// The spans of each chunk.
     chunks: Vec<Vec<PieceSpan>>,
     /// The gradient compressor, or `None` if the call is lossless.
@@ -95,7 +97,7 @@ pub(super) struct ReduceElements<'a> {
 impl<'a> ReduceElements<'a> {
     pub(super) fn new(
         buffers: ReduceBuffers<'a>,
-        (lengths, chunks): (Vec<usize>, Vec<Vec<PieceSpan>>),
+        (lengths, precisions, chunks): (Vec<usize>, Vec<Precision>, Vec<Vec<PieceSpan>>),
         (weight, work): (f64, Option<CallWork>),
         mut compressor: Option<&'a mut Compressor>,
     ) -> Self {
@@ -104,6 +106,7 @@ impl<'a> ReduceElements<'a> {
         let mut elements = Self {
             buffers,
             lengths,
+            precisions,
             chunks,
             compressor,
             weight,
@@ -129,7 +132,8 @@ impl<'a> ReduceElements<'a> {
 
     fn prepare(&mut self, piece: usize) {
         if let Some(compressor) = self.compressor.as_mut().filter(|_| self.weight > 0.0 && self.is_finite) {
-            self.is_finite = compressor.prepare(self.buffers.input(piece));
+            self.is_finite =
+                compressor.prepare(self.buffers.input(piece), Precision::at(&self.precisions, piece));
         }
     }
 
@@ -143,8 +147,8 @@ impl<'a> ReduceElements<'a> {
         self.chunks[index as usize].last().is_none_or(|span| span.piece < self.buffers.supplied_count())
     }
 
-    /// Returns the segments of a chunk and the parts of their encoding. `payload` is used only with a codec,
-    /// because an uncompressed chunk borrows the caller's buffers.
+    /// Returns the segments of a chunk and the parts of their encoding. `payload` is not used for f32,
+    /// because such a chunk borrows the caller's buffers.
     pub(super) fn encode<'b>(
         &'b mut self,
         index: u32,
@@ -152,22 +156,35 @@ impl<'a> ReduceElements<'a> {
     ) -> (Vec<Segment>, Vec<&'b [u8]>) {
         let (spans, buffers) = (&self.chunks[index as usize], &mut self.buffers);
         let has_elements = self.weight > 0.0 && self.is_finite;
-        let Some(compressor) = &mut self.compressor else {
+        if self.compressor.is_none() && self.precisions.is_empty() {
             // Members may split the same elements into different pieces, so an exact chunk is one segment.
             let elements = spans.iter().map(|span| span.range.len() as u32).sum();
             let (bytes, parts) =
                 if has_elements { (4 * elements, buffers.bytes_of(spans)) } else { (0, Vec::new()) };
-            return (Vec::from_iter((elements > 0).then_some(Segment { elements, bytes })), parts);
-        };
-        payload.clear();
+            let segment = Segment { elements, bytes, precision: Precision::Float32 };
+            return (Vec::from_iter((elements > 0).then_some(segment)), parts);
+        }
+        let mut end = 0;
         let segment = |span: &PieceSpan| {
-            let before = payload.len();
-            if has_elements {
-                compressor.encode(span, buffers.input(span.piece), payload);
+            let (start, precision) = (end, Precision::at(&self.precisions, span.piece));
+            let (piece, elements) = (buffers.input(span.piece), span.range.len());
+            match &mut self.compressor {
+                _ if !has_elements => {}
+                Some(compressor) => {
+                    payload.truncate(start);
+                    compressor.encode(span, piece, payload);
+                    end = payload.len();
+                }
+                None => {
+                    let codec = Codec::Native.for_precision(precision);
+                    end += codec.bytes_max(elements as u64) as usize;
+                    payload.resize(end.max(payload.len()), 0);
+                    codec.encode_piece(&piece[span.range.clone()], 0, elements, &mut payload[start..end]);
+                }
             }
-            Segment { elements: span.range.len() as u32, bytes: (payload.len() - before) as u32 }
+            Segment { elements: elements as u32, bytes: (end - start) as u32, precision }
         };
-        (spans.iter().map(segment).collect(), vec![payload])
+        (spans.iter().map(segment).collect(), vec![&payload[..end]])
     }
 
     /// Decodes a chunk's mean into the output. `mean` is `None` if a contribution was not finite.
@@ -177,7 +194,8 @@ impl<'a> ReduceElements<'a> {
             return Ok(());
         };
         for span in &self.chunks[index as usize] {
-            let out = self.buffers.output(span);
+            let (out, codec) =
+                (self.buffers.output(span), codec.for_precision(Precision::at(&self.precisions, span.piece)));
             let split = bytes.split_at_checked(codec.bytes_max(out.len() as u64) as usize);
             let (encoded, rest) = split.ok_or_else(|| format!("the mean of chunk {index} is too short"))?;
             codec.decode(encoded, out).map_err(|error| error.to_string())?;

@@ -187,7 +187,7 @@ impl Run {
 }
 
 fn exact<'a>(pieces: &'a [&'a [f32]], weight: f64) -> Reduce<'a> {
-    Reduce { pieces, weight, note: &[], is_gradient: false, work: None }
+    Reduce { pieces, precisions: &[], weight, note: &[], is_gradient: false, work: None }
 }
 
 /// Counts one step of 4 examples. Returns the signals.
@@ -355,7 +355,12 @@ fn an_in_place_reduce_survives_a_slow_backward_pass_and_a_new_connection() {
         let tensors = Vec::from_iter(lengths.iter().map(|&len| rest.split_off(..len).unwrap()));
         let (mut first, returned) = lend(&tensors);
         let later = first.split_off(1);
-        let input = InPlace { lengths: lengths.clone(), weight: f64::from(rank + 1), work: None };
+        let input = InPlace {
+            lengths: lengths.clone(),
+            precisions: Vec::new(),
+            weight: f64::from(rank + 1),
+            work: None,
+        };
         let mut reduce = InPlaceReduce::new(input, "averaging gradients");
         reduce.send(&mut client, first).unwrap();
         // The first tensor is overwritten before the connection is lost, and must not be sent again.
@@ -430,7 +435,7 @@ fn a_call_that_its_node_stops_adding_up_has_the_same_result() {
             let (mut first, returned) = lend(&Vec::from_iter(all[rank as usize].chunks(300_000)));
             let later = first.split_off(1);
             let mut reduce = InPlaceReduce::new(
-                InPlace { lengths: vec![300_000; 2], weight: 1.0, work: None },
+                InPlace { lengths: vec![300_000; 2], precisions: Vec::new(), weight: 1.0, work: None },
                 "averaging",
             );
             reduce.send(&mut client, first).unwrap();
