@@ -110,6 +110,14 @@ CASES = {
     "three-per-node": Case(2, Network(2, 60, burst_kib=128), workers=6, steps=5, tcp="cubic"),
     "gigabit": Case(25, Network(2, 1000, burst_kib=128), tcp="cubic"),
     "two-nodes": Case(25, Network(2)),
+    "bfloat16": Case(
+        4,
+        Network(2, 200, burst_kib=128),
+        [DDP, AVERAGE, UNCHANGED],
+        tcp="cubic",
+        script_flags="--dtype bfloat16",
+    ),
+    "async": Case(25, Network(1), [UNCHANGED, System("ddp", ASYNC)], steps=30),
     "network-threads": Case(25, Network(2), [DDP, System(network_threads=1), System(network_threads=4)]),
     "overlap": _computing(
         AVERAGE, DDP, System("gradients", ASYNC), System("gradients", f"{ASYNC} --overlap")

@@ -1,6 +1,6 @@
 """Times the steps of a model that has many parameters and almost no computation, as on a fast GPU.
 
-    python timed_steps.py ddp|average|gradients LAYERS STEPS [--device-ms MS] [--clips] [--width N]
+    python timed_steps.py ddp|average|gradients LAYERS STEPS [OPTION]...
 
 `sizes.py` starts it, as a rank of DDP or as a worker of Windlass with that `share=`.
 """
@@ -51,9 +51,10 @@ def thread_times_ms() -> dict[str, float]:
     return times
 
 
-def main(way: Any, layers: int, steps: int, device_ms: float, clips: bool, width: int) -> None:
+def main(way: Any, layers: int, steps: int, device_ms: float, clips: bool, width: int, dtype: str) -> None:
     """Prints the median time of a step, and the mean CPU time of each thread."""
     torch.set_num_threads(1)
+    torch.set_default_dtype(getattr(torch, dtype))
     model: nn.Module = nn.Sequential(*(Residual(width, device_ms / 1000 / layers) for _ in range(layers)))
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4, fused=True)
     if way == "ddp":
@@ -93,4 +94,5 @@ if __name__ == "__main__":
     parser.add_argument("--device-ms", type=float, default=0)
     parser.add_argument("--clips", action="store_true")
     parser.add_argument("--width", type=int, default=1000, help="the default gives a million parameters")
+    parser.add_argument("--dtype", default="float32")
     main(**vars(parser.parse_args()))

@@ -63,6 +63,18 @@ impl Client {
         (0..model.variables.len()).map(dtype).collect()
     }
 
+    /// For each variable that travels in its own half-precision type, the name of that type.
+    fn half_dtypes(&self) -> Vec<Option<&'static str>> {
+        let (model, codecs) = (&self.plan.model, self.plan.codecs);
+        let dtype = |index| match Precision::at(&model.precisions, index) {
+            _ if ![codecs.push, codecs.pull].contains(&Codec::Native) => None,
+            Precision::Float32 => None,
+            Precision::Bfloat16 => Some("bfloat16"),
+            Precision::Float16 => Some("float16"),
+        };
+        (0..model.variables.len()).map(dtype).collect()
+    }
+
     /// The seed in the run's plan.
     fn seed(&self) -> u64 {
         self.plan.seed

@@ -100,6 +100,27 @@ def test_a_second_node_joins_with_the_default_codec(workspace):
 
 
 @requires("torch")
+def test_a_model_that_is_widened_after_joining_may_be_evaluated_but_not_trained(workspace):
+    source = """
+    import torch, windlass.torch
+    model = torch.nn.Linear(4, 4).bfloat16()
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    loader = windlass.torch.join(model, optimizer, torch.utils.data.DataLoader(torch.ones(4, 4)))
+    for epoch in windlass.epochs(3):
+        for x in loader:
+            optimizer.zero_grad()
+            model(x.to(model.weight.dtype)).sum().backward()
+            optimizer.step()
+        print("evaluated", epoch, model.float()(x).dtype)
+        if epoch == 0:
+            model.bfloat16()
+    """
+    done = workspace.train(source, "--workers 1 --mode fedavg", code=None)
+    assert done.returncode and "weight is trained as float32, but the run sends it as bfloat16" in done.stderr
+    assert "evaluated 1" in done.stdout and "evaluated 2" not in done.stdout
+
+
+@requires("torch")
 def test_a_model_under_autocast_stays_float32(workspace):
     source = """
     import torch, windlass.torch

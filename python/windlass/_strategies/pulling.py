@@ -29,6 +29,26 @@ class Pulling(Strategy):
         # The pulls at which variables could have become constants again.
         self._unsettled_pulls = 0
         self._pulled_dtypes = dict(zip(self.variables.names, self.client.pulled_dtypes(), strict=False))
+        halves = zip(self.variables.names, self.client.half_dtypes(), strict=False)
+        self._half_dtypes = {n: dtype for n, dtype in halves if dtype and n not in self.variables.statistics}
+        self._has_checked_dtypes = False
+
+    def before_step(self) -> None:
+        super().before_step()
+        if self._half_dtypes and not self._has_checked_dtypes:
+            self._has_checked_dtypes = True
+            self._check_dtypes()
+
+    def _check_dtypes(self) -> None:
+        """A script may convert its model to evaluate or save it, but training would round it at each pull."""
+        dtypes = self.replica.dtypes()
+        for name, planned in self._half_dtypes.items():
+            if name in self._constants.moving and dtypes.get(name, planned) != planned:
+                raise refused(
+                    f"{name} is trained as {dtypes[name]}, but the run sends it as {planned}, which was its "
+                    "type when the run began",
+                    hint="keep one type throughout, or start a run with `--push-codec f32 --pull-codec f32`",
+                )
 
     def _candidates(self) -> list[str]:
         """Returns the variables that may be constants."""
@@ -84,7 +104,7 @@ class Pulling(Strategy):
         self._notice_pulled_constants()
         self._load(self.values)
         self._settle()
-        self.base, constants = self.values, self._constants
+        self.base, constants, self._has_checked_dtypes = self.values, self._constants, False
         if self.replica.rounds_parameters and not self._is_pulled_as_stored():
             # The rounding error must not count as a change.
             others = constants.moving.keys() & {*self._protected_names(), *self.variables.statistics}

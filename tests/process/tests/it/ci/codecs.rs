@@ -197,7 +197,8 @@ fn a_codec_that_there_is_not_is_refused() {
     refused(&["--push-codec", "topk:0"], &["invalid topk fraction"]);
     let own = ["--push-codec", "factors", "--partition", "own", "--workers", "2", "--clients", "2"];
     refused(&own, &["`--push-codec` cannot be factors", "factors reveal the examples"]);
-    let possible = "use f32, bf16, f16, int8, int4, or topk with at least 1.5625% (1 in 64 parameters)";
+    let possible =
+        "use native, f32, bf16, f16, int8, int4, or topk with at least 1.5625% (1 in 64 parameters)";
     refused(&["--pull-codec", "sign"], &["`--pull-codec` cannot be sign", possible]);
     refused(&["--pull-codec", "topk:1%"], &["`--pull-codec` cannot be topk:1%", possible]);
 }
