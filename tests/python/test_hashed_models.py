@@ -229,7 +229,9 @@ def test_modes_are_compared_by_auc(workspace):
     write_clicks(workspace.path / "clicks/part-0.csv", 6000)
     flags = "--modes sync,async,fedavg --metric auc --lr auto --epochs 1 --hash-bits 10 --out out"
     report = windlass(workspace, f"compare --data clicks/ --model logistic {flags}").stdout
-    assert "AUC" in report and "dense variable" in " ".join(report.split())
+    # On a busy machine, further warnings leave the terminal room only for their names.
+    assert "AUC" in report and "[hash-collisions]" in report
+    assert "dense variable" in (workspace.path / "out/report.html").read_text()
     runs = [path.parent for path in workspace.path.glob("out/runs/*/summary.json")]
     assert len(runs) == 4 and all(workspace.summary(run)["test_auc"] > 0.6 for run in runs)
 
