@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use super::push_payload::read_elements;
 use bytemuck::cast_slice;
 use bytes::Bytes;
 use rkyv::util::AlignedVec;
@@ -16,6 +15,7 @@ use windlass_ps_core::shard::{
 use windlass_ps_core::{LentElements, SessionId};
 use windlass_transport::{Connection, FrameReceiver, FrameSender, Role, bytes_of};
 
+use super::push_payload::read_elements;
 use crate::connections::error::SessionError;
 use crate::connections::meter::Meters;
 use crate::connections::permissions::{check_site, forbidden};

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use crate::connections::push_payload::read_elements;
 use crossbeam::channel::Sender;
 use parking_lot::Mutex;
 use rkyv::util::AlignedVec;
@@ -22,6 +21,7 @@ use windlass_transport::{Connection, FrameReceiver, FrameSender, Priority, Role}
 
 use crate::connections::error::SessionError;
 use crate::connections::permissions::{check_site, forbidden};
+use crate::connections::push_payload::read_elements;
 use crate::connections::secure_stream::Lobby;
 use crate::coordinator::final_model::{FinalModel, ModelPiece};
 use crate::coordinator::gate::HeldInput;

@@ -11,8 +11,7 @@ use windlass_common::wire::{PayloadSlice, Report};
 use windlass_ps_core::SessionId;
 use windlass_ps_core::shard::{Event, ExportKind, Reply, RoundPart, ShardImage};
 use windlass_ps_core::store::{SharedSlice, Snapshot};
-use windlass_transport::Connection;
-use windlass_transport::bytes_of;
+use windlass_transport::{Connection, bytes_of};
 
 use crate::connections::push_payload::Gradient;
 use crate::shard::replica_log::NumberedEntry;

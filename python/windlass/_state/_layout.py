@@ -58,7 +58,7 @@ class FlatLayout:
 
 @functools.cache
 def _name_of(dtype: np.dtype[Any]) -> str:
-    """NumPy builds the name anew each time, which takes microseconds."""
+    """Returns the name of a dtype. It is cached, because NumPy computes it on every access."""
     return dtype.name
 
 
