@@ -139,6 +139,29 @@ def test_each_spelling_of_a_value_gives_the_same_model(workspace, trained, flags
     assert models[0] == models[1]
 
 
+def write_cities(path):
+    """Returns a table, after writing it with capitals in its header."""
+    rng = np.random.default_rng(0)
+    table = pd.DataFrame({"size": rng.normal(size=400), "age": rng.integers(90, size=400)})
+    table["city"] = rng.choice(["Lund", "Paris", "Rome"], 400)
+    table["label"] = table["size"] + (table.city == "Rome") > rng.normal(size=400)
+    table.rename(columns=str.upper).to_csv(path, index=False)
+    return table
+
+
+@pytest.mark.parametrize("model", ["mlp:5-7-2", "logistic"])
+def test_the_case_and_the_order_of_the_header_do_not_change_the_result(workspace, windlass, trained, model):
+    table = write_cities("upper.csv")
+    table.to_csv("clean.csv", index=False)
+    table.iloc[:, ::-1].to_csv("reversed.csv", index=False)
+    results = []
+    for data in "clean.csv", "upper.csv", "reversed.csv":
+        trained(data, f"--model {model}")
+        lines = windlass("predict run --data clean.csv").stdout.splitlines()[1:]
+        results.append([workspace.summary()["test_loss"], *(float(line.split(",")[-1]) for line in lines)])
+    np.testing.assert_allclose(results[1:], [results[0]] * 2, atol=2e-4)
+
+
 @pytest.mark.parametrize("model", ["", "--model logistic"])
 def test_classes_keep_the_spelling_of_the_flag(workspace, windlass, model):
     (workspace.path / "a.csv").write_text("x,label\n" + "0,FALSE\n1,True\n" * 50)

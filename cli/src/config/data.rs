@@ -202,8 +202,11 @@ impl RunConfig {
                 .map_or(1.0, |hashed| hashed.test_rows as f64 / hashed.rows() as f64)
         };
         let has_test_files = |files: Option<TextFiles>| files.is_some_and(|files| !files.test.is_empty());
+        let has_capitals = initial.data.schema.features.iter().any(|name| *name != name.to_lowercase());
         let reason = if plan.has_legacy_tables() && initial.data.fingerprint != plan.data.fingerprint {
             "is from an earlier version, which held out rows by their position in other data"
+        } else if has_capitals && initial.depends_on_header() && !plan.depends_on_header() {
+            "is from an earlier version, which held out other rows"
         } else if initial.test_path().is_some()
             || TextFiles::of_plan(initial.data.path.as_ref(), &initial).is_ok_and(has_test_files)
         {

@@ -76,7 +76,7 @@ use crate::schedule::Schedule;
 use crate::text::is_default;
 
 /// The current version of the plan's file format.
-pub const FORMAT: u32 = 19;
+pub const FORMAT: u32 = 20;
 /// The oldest plan format that can be read.
 ///
 /// A plan is never upgraded. A plan without a schema does not gain one, and its data is read in the same way
@@ -617,7 +617,7 @@ impl Plan {
     /// # Errors
     /// Fails if the variables are not a valid model. This cannot happen for a validated plan.
     pub fn layout(&self) -> Result<Layout, LayoutError> {
-        Layout::new(self.model.variables.clone())
+        Ok(Layout::new(self.model.variables.clone())?.with_input_ranks(self.input_ranks()))
     }
 
     /// Splits the model into slices, and assigns each to a shard.

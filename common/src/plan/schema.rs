@@ -107,6 +107,26 @@ impl Plan {
         self.format < 18 || self.data.schema.legacy_tables
     }
 
+    /// Whether the held-out rows depend on the letter case of the columns' names, and the initial weights on the order of
+    /// the columns, as they did before format 20.
+    pub fn depends_on_header(&self) -> bool {
+        self.format < 20 || self.has_legacy_tables()
+    }
+
+    /// The position that each input of a dense model would have if the columns were sorted by name.
+    pub(super) fn input_ranks(&self) -> Vec<u64> {
+        if self.depends_on_header() || self.model.name == CUSTOM_MODEL || self.hashed().is_some() {
+            return Vec::new();
+        }
+        let columns = self.data.schema.input_columns();
+        let mut sorted = Vec::from_iter(0..columns.len());
+        // With shorter names first, numbered columns such as `x9` and `x10` are already sorted.
+        sorted.sort_by_cached_key(|&input| (columns[input].chars().count(), columns[input].to_lowercase()));
+        let mut ranks = vec![0; sorted.len()];
+        (0..).zip(sorted).for_each(|(rank, input)| ranks[input] = rank);
+        ranks
+    }
+
     /// Whether the data is a table or a LIBSVM file, rather than images or the data of a script.
     pub fn trains_on_rows(&self) -> bool {
         self.ratings().is_some() || self.hashed().is_some() || !self.data.schema.features.is_empty()

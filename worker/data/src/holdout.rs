@@ -1,8 +1,8 @@
 //! Chooses the rows of a table that are held out, by their contents.
 //!
-//! A row's *hash* is the wrapping sum of a term for each of its cells, so it depends on neither the order of the columns
-//! nor the format of the file. Its *key* also counts the identical rows before it, so that those are divided like any
-//! others. The lowest sixth of all keys is for testing, and the highest keys are for validation.
+//! A row's *hash* is the wrapping sum of a term for each of its cells, so it does not depend on the order of the columns,
+//! the letter case of their names or the format of the file. Its *key* also counts the identical rows before it, so that
+//! those are divided like any others. The lowest sixth of all keys is for testing, and the highest keys are for validation.
 
 use std::collections::BinaryHeap;
 
@@ -15,13 +15,13 @@ pub const TEST_ONE_IN: u64 = 6;
 /// The number of distinct rows whose copies are counted. Their table fits into a core's cache. The copies of any later row stay together.
 const COUNTED_MAX: usize = 100_000;
 
-/// The id of a category, which is also its term. It has 63 bits, so that it is positive in a saved table.
+/// The id or the term of a category. It has 63 bits, so that it is positive in a saved table.
 #[inline(always)]
 pub(super) fn category_id(seed: u64, value: &[u8]) -> u64 {
     xxh3_64_with_seed(value, seed) >> 1
 }
 
-/// The term of a number, which is NaN if it is missing. `seed` is the hash of its column's name.
+/// The term of a number, which is NaN if it is missing. `seed` is a hash of its column's name.
 #[inline]
 pub(super) fn number_term(seed: u64, number: f32) -> u64 {
     // Adding zero turns -0 into 0.

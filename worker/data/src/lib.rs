@@ -397,7 +397,12 @@ struct ColumnOptions<'a> {
 impl<'a> ColumnOptions<'a> {
     /// The options of a new run without flags.
     const fn new(schema: &'a Schema) -> Self {
-        let rules = ReadRules { is_legacy: false, is_legacy_plan: false, has_escapes_by_part: false };
+        let rules = ReadRules {
+            is_legacy: false,
+            is_legacy_plan: false,
+            has_escapes_by_part: false,
+            depends_on_header: false,
+        };
         Self {
             label: LABEL_COLUMN,
             group: None,

@@ -329,7 +329,7 @@ impl CsvTable {
     /// The hash of each row. The models with hashed features compute the same, and so hold out the same rows.
     fn row_hashes(&self, schema: &Schema) -> Vec<u64> {
         let terms = |name: &String| {
-            let seed = xxh3_64(name.as_bytes());
+            let seed = self.rules.term_seed(name);
             let id = |text: &str| category_id(seed, self.rules.spell(text).as_bytes());
             let ids = match schema.categories.get(name) {
                 Some(categories) => [0].into_iter().chain(categories.iter().map(|text| id(text))).collect(),

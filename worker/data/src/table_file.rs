@@ -5,6 +5,7 @@ use std::ops::Deref;
 use std::path::{Path, PathBuf};
 
 use windlass_common::plan::Plan;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::text::decode;
 use super::values::canonical;
@@ -18,6 +19,8 @@ pub struct ReadRules {
     pub(super) is_legacy_plan: bool,
     /// Whether the plan is older than format 19, so that each part has to show by itself that Spark has written it.
     pub(super) has_escapes_by_part: bool,
+    /// See [`Plan::depends_on_header`].
+    pub(super) depends_on_header: bool,
 }
 
 impl ReadRules {
@@ -27,7 +30,13 @@ impl ReadRules {
             is_legacy: plan.has_legacy_tables(),
             is_legacy_plan: plan.format < 18,
             has_escapes_by_part: plan.format < 19,
+            depends_on_header: plan.depends_on_header(),
         }
+    }
+
+    /// The seed of a column's terms in the hash that decides whether a row is held out.
+    pub(super) fn term_seed(self, column: &str) -> u64 {
+        xxh3_64(if self.depends_on_header { column.to_owned() } else { column.to_lowercase() }.as_bytes())
     }
 
     /// The spelling by which a model knows a category, an id or a class.

@@ -35,7 +35,13 @@ impl Encoders {
             let seed = xxh3_64(column.as_bytes());
             let missing =
                 if schema.missing.is_none() { (category_id(seed, b""), 1.0) } else { (seed >> 1, 0.0) };
-            FeatureEncoder { seed, scale: Standardizer::of(column, schema), missing, rules }
+            FeatureEncoder {
+                seed,
+                term_seed: rules.term_seed(column),
+                scale: Standardizer::of(column, schema),
+                missing,
+                rules,
+            }
         };
         let features = schema.features.iter().map(encoder).collect();
         Rc::new(Self { features, pairs: PairEncoder::new(schema), labels: LabelEncoder::new(schema, rules) })
@@ -73,7 +79,9 @@ impl Standardizer {
 #[derive(Debug)]
 pub(super) struct FeatureEncoder {
     /// The hash of the column's name.
-    pub(super) seed: u64,
+    seed: u64,
+    /// See [`ReadRules::term_seed`].
+    pub(super) term_seed: u64,
     scale: Option<Standardizer>,
     /// The feature for a missing number, which is either an id of its own or the mean.
     missing: (u64, f32),
@@ -94,8 +102,8 @@ impl FeatureEncoder {
         numbers: &mut NumberParser,
     ) -> Result<u64, CellError> {
         if !self.is_numeric() {
-            let Some(id) = row.stored_id(column, |cell| self.id_of(cell)) else {
-                return Ok(self.id_of(&row[column]));
+            let Some(id) = row.stored_id(column, |cell| self.hash(self.seed, cell)) else {
+                return Ok(self.hash(self.seed, &row[column]));
             };
             return Ok(id);
         }
@@ -104,6 +112,12 @@ impl FeatureEncoder {
             Err(CellError::Missing) => Ok(f32::NAN.to_bits().into()),
             Err(error) => Err(error),
         }
+    }
+
+    /// The term of a category in the hash of its row. `id` is its word, if that is already known.
+    #[inline(always)]
+    pub(super) fn category_term(&self, row: &Record, column: usize, id: Option<u64>) -> u64 {
+        id.filter(|_| self.term_seed == self.seed).unwrap_or_else(|| self.hash(self.term_seed, &row[column]))
     }
 
     /// Adds the feature for a word to the unfinished row of a batch.
@@ -118,7 +132,7 @@ impl FeatureEncoder {
     }
 
     #[inline(always)]
-    fn id_of(&self, cell: &[u8]) -> u64 {
+    fn hash(&self, seed: u64, cell: &[u8]) -> u64 {
         let decoded;
         let value = match cell.is_ascii() {
             true => cell.trim_ascii(),
@@ -128,11 +142,11 @@ impl FeatureEncoder {
             }
         };
         if !self.rules.is_legacy {
-            return category_id(self.seed, canonical(value).as_deref().unwrap_or(value));
+            return category_id(seed, canonical(value).as_deref().unwrap_or(value));
         }
         let integer = value.strip_suffix(b".0").or(value.strip_suffix(b",0"));
         category_id(
-            self.seed,
+            seed,
             integer.filter(|rest| rest.iter().all(|&c| c.is_ascii_digit() || c == b'-')).unwrap_or(value),
         )
     }

@@ -156,8 +156,7 @@ impl<'a> Scanner<'a> {
 
     fn add_row(&mut self, reader: &mut ExampleReader) -> Result<(), DataError> {
         self.rows += 1;
-        let (mut hash, needs_ids) =
-            (0_u64, self.holdout.is_some() || self.spool.is_some() || self.rows <= DIGEST_ROWS);
+        let (mut hash, needs_hash) = (0_u64, self.holdout.is_some() || self.rows <= DIGEST_ROWS);
         reader.read_pairs(|index, value| {
             self.pairs.add(index, value);
             hash = hash.wrapping_add(number_term(mix(index), value));
@@ -166,22 +165,23 @@ impl<'a> Scanner<'a> {
         for ((&column, encoder), moments) in
             format.positions.iter().zip(&format.encoders.features).zip(&mut self.columns)
         {
-            if !encoder.is_numeric() && !needs_ids {
-                continue;
-            }
-            let Ok(word) = encoder.encode(row, column, &mut reader.numbers) else {
+            let needs_word = encoder.is_numeric() || self.spool.is_some();
+            let Ok(word) = needs_word.then(|| encoder.encode(row, column, &mut reader.numbers)).transpose()
+            else {
                 return Err(reader.not_a_number(column));
             };
-            let number = f32::from_bits(word as u32);
-            if encoder.is_numeric() && !number.is_nan() {
-                moments.add(number.into());
+            if let Some(bits) = word.filter(|_| encoder.is_numeric()) {
+                let number = f32::from_bits(bits as u32);
+                if !number.is_nan() {
+                    moments.add(number.into());
+                }
+                hash = hash.wrapping_add(number_term(encoder.term_seed, number));
+            } else if needs_hash {
+                hash = hash.wrapping_add(encoder.category_term(row, column, word));
             }
-            hash = hash.wrapping_add(if encoder.is_numeric() {
-                number_term(encoder.seed, number)
-            } else {
-                word
-            });
-            self.spool.iter_mut().for_each(|spool| spool.push(encoder, word));
+            if let (Some(spool), Some(word)) = (&mut self.spool, word) {
+                spool.push(encoder, word);
+            }
         }
         let label @ [number, class] = self.labels.add(reader)?;
         self.spool.take_if(|spool| !spool.finish_row(label).unwrap_or(false));

@@ -4,7 +4,7 @@ use std::io::Write;
 use std::path::Path;
 
 use flate2::write::GzEncoder;
-use windlass_common::plan::HashedSchema;
+use windlass_common::plan::{HashedSchema, Schema};
 
 use super::shuffle::ShuffledStream;
 use super::*;
@@ -91,6 +91,25 @@ fn the_parts_and_the_held_out_rows_cover_the_files_once() {
         assert!(all.into_iter().eq(0..ROWS));
     }
     assert!(orders.iter().all(|order| *order == orders[0]));
+}
+
+#[test]
+fn the_case_of_the_header_chooses_the_test_rows_only_before_format_20() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut plan = planned(directory.path(), &[table(0..ROWS).into()]).unwrap();
+    let mut test_rows = |format, [size, city]: [&str; 2]| {
+        let rows = String::from_iter((0..30).map(|row| format!("{row},c{},{}\n", row % 3, row % 2)));
+        let path = directory.path().join("cities.csv");
+        std::fs::write(&path, format!("{size},{city},label\n{rows}")).unwrap();
+        let hashed = HashedSchema { numeric: [(size.into(), [0.0, 1.0])].into(), ..Default::default() };
+        (plan.format, plan.data.validation) = (format, 0);
+        plan.data.schema =
+            Schema { features: vec![size.into(), city.into()], hashed: Some(hashed), ..Default::default() };
+        let files = TextFiles::of_plan(&path, &plan).unwrap().unwrap().train;
+        scan(&plan, &path, &files, Some(false), 30).unwrap().held_out[0].clone()
+    };
+    assert_eq!(test_rows(19, ["SIZE", "CITY"]), [1, 6, 17]);
+    assert_eq!(test_rows(20, ["SIZE", "CITY"]), test_rows(19, ["size", "city"]));
 }
 
 #[test]
