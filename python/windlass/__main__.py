@@ -18,6 +18,7 @@ from ._runtime._imports import after_import, before_import
 from ._runtime._launcher import Launcher, is_alone, launcher
 from ._session import session
 from ._state import _random
+from ._windlass import Refused
 
 if TYPE_CHECKING:
     from .torch._drivers._automatic import Automatic
@@ -49,6 +50,9 @@ def main() -> None:
             _torchrun.run_again(f"it may need all GPUs of the node ({type(error).__name__}: {error})")
         if link is not None and link.is_site and "world size" in str(error):
             error.add_note("hint: a site has one process, unless you pass `--nproc-per-worker N`")
+        if link is not None and not link.has_joined and isinstance(error.__context__, Refused):
+            # Lightning's teardown fails after a refusal, and its traceback would bury the remedy.
+            raise error.__context__ from None
         raise
     if _automatic is not None:
         _automatic.after_script()

@@ -183,6 +183,24 @@ def test_an_unchanged_script_has_its_data_partitioned_among_the_workers(workspac
     assert "warning:" not in done.stderr
 
 
+@requires("lightning")
+def test_lightning_without_a_process_group_ends_with_the_remedy(workspace):
+    source = """
+    import lightning, torch
+    class Module(lightning.LightningModule):
+        def training_step(self, batch):
+            return self.weight.sum()
+        def configure_optimizers(self):
+            self.weight = torch.nn.Parameter(torch.ones(1))
+            return torch.optim.SGD(self.parameters(), 0.1)
+    lightning.Trainer(max_epochs=1, logger=False).fit(Module(), torch.utils.data.DataLoader(range(4)))
+    """
+    python, name = workspace.write(source)
+    done = workspace.run("windlass", "train", "--workers", 2, "--", python, "-m", "windlass", name, code=None)
+    assert done.returncode and 'hint: pass strategy="ddp"' in done.stderr
+    assert "During handling" not in done.stderr
+
+
 @pytest.mark.parametrize(
     ("mistake", "message"),
     [
