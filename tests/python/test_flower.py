@@ -247,6 +247,14 @@ def test_strategies_match_flower(workspace, strategy, flags):
 
 
 @needs_flower
+def test_float16_arrays_are_sent_in_two_bytes(workspace):
+    app = APP.replace("np.float32", "np.float16").replace("(2, 3)", "(2000, 3)").replace("6.0", "6000.0")
+    start(workspace, app=app).finish()
+    np.testing.assert_allclose(workspace.json("result.json")["w"], oracle(workspace, app)["w"], atol=4e-3)
+    assert workspace.summary()["payload_bytes_up"] == (2 * 6000 + 4) * CLIENTS * 4
+
+
+@needs_flower
 @pytest.mark.parametrize("strategy", ["FedAdam(eta=0.2, tau=0.05)", "FedYogi()", slow("FedAdam()")])
 def test_adaptive_strategies_match_flower(workspace, strategy):
     # The bias correction also holds if the first client, or every client, fails.

@@ -120,6 +120,18 @@ def test_a_model_that_is_widened_after_joining_may_be_evaluated_but_not_trained(
     assert "evaluated 1" in done.stdout and "evaluated 2" not in done.stdout
 
 
+@requires("jax")
+def test_gradients_of_different_types_are_rejected_by_name(workspace):
+    source = """
+    import numpy as np, windlass.jax
+    share = windlass.jax.join({"w": np.zeros(100, np.float16)})
+    windlass.jax.average({"w": np.ones(100, [np.float16, np.float32][windlass.rank()])}, examples=1)
+    share(share.params, examples=1)
+    """
+    done = workspace.train(source, "--workers 2", code=None)
+    assert done.returncode and "types [Float16]" in done.stderr and "types [Float32]" in done.stderr
+
+
 @requires("torch")
 def test_a_model_under_autocast_stays_float32(workspace):
     source = """

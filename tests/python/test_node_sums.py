@@ -118,3 +118,21 @@ def test_ddp_scripts_send_one_sum_per_node(network, workspace, monkeypatch):
         )
     )
     assert MODEL_BYTES <= workspace.summary()["node_sum_bytes"] <= 4.1 * MODEL_BYTES
+
+
+@requires("torch")
+def test_half_precision_sums_take_two_bytes_and_every_shard_rounds_them_alike(network, workspace):
+    # Node 0's sum would overflow. Its mean of 60,016 rounds to 60,032, and without that the result is 40,000.
+    source = """
+    import torch, windlass.torch
+    model = torch.nn.Linear(512, 512, bias=False).half()
+    optimizer = torch.optim.SGD(model.parameters(), 0.0)
+    windlass.torch.join(model, optimizer)
+    for _ in range(4):
+        optimizer.zero_grad()
+        model.weight.backward(torch.full_like(model.weight, [60_000, 60_032, 0][windlass.rank()]))
+        optimizer.step()
+        assert model.weight.grad.unique().tolist() == [40_032]
+    """
+    finish(join(network, [0, 0, 1], "run", "--", sys.executable, workspace.write(source)[1]))
+    assert MODEL_BYTES / 2 <= workspace.summary()["node_sum_bytes"] <= 2.1 * MODEL_BYTES

@@ -223,6 +223,12 @@ impl Chunk {
         self.segments.iter().all(|segment| codec.for_precision(segment.precision) == Codec::F32)
     }
 
+    /// Whether the segments of both chunks have the same lengths and precisions.
+    pub fn has_segments_of(&self, other: &Self) -> bool {
+        let shape = |segment: &Segment| (segment.elements, segment.precision);
+        self.segments.iter().map(shape).eq(other.segments.iter().map(shape))
+    }
+
     /// The length of the payload.
     pub fn payload_bytes(&self) -> u64 {
         let encoded: u64 = self.segments.iter().map(|segment| u64::from(segment.bytes)).sum();
@@ -285,7 +291,8 @@ impl Chunk {
 }
 
 /// A chunk that has been summed over all workers of a node, with their headers in rank order. The payload
-/// holds the weighted sum in f32, unless all weights are 0, followed by the workers' notes.
+/// holds the weighted sum in f32, unless all weights are 0, followed by the workers' notes. A chunk with half-precision
+/// segments has the weighted mean instead, in the precisions of its segments, because a sum could overflow float16.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub struct NodeSum {
     /// The sender and header of each chunk in the sum, in rank order.
@@ -297,8 +304,7 @@ impl NodeSum {
     pub fn sum_bytes(&self) -> u64 {
         let summed = |chunk: &Chunk| match chunk.call.operation {
             CollectiveOp::Combine { .. } => chunk.opaque.bytes.into(),
-            _ if chunk.has_elements() => 4 * chunk.elements(),
-            _ => 0,
+            _ => chunk.payload_bytes() - u64::from(chunk.opaque.bytes),
         };
         self.chunks.iter().map(|(.., chunk)| summed(chunk)).max().unwrap_or(0)
     }
@@ -315,10 +321,13 @@ impl NodeSum {
     pub fn check(&self, plan_codecs: Codecs) -> Result<(), String> {
         self.chunks.iter().try_for_each(|(worker, _, chunk)| chunk.check(*worker, plan_codecs))?;
         let (.., first) = self.chunks.first().ok_or("a sum has no chunks")?;
-        let shape =
-            |chunk: &Chunk| (chunk.index, chunk.elements(), chunk.opaque.bytes as usize - chunk.note_bytes());
-        let fits =
-            |chunk: &Chunk| chunk.call == first.call && shape(chunk) == shape(first) && chunk.is_finite;
+        let shape = |chunk: &Chunk| (chunk.index, chunk.opaque.bytes as usize - chunk.note_bytes());
+        let fits = |chunk: &Chunk| {
+            chunk.call == first.call
+                && shape(chunk) == shape(first)
+                && chunk.has_segments_of(first)
+                && chunk.is_finite
+        };
         let is_valid = first.call.operation.summable_elements().is_some()
             && self.chunks.iter().all(|(.., chunk)| fits(chunk))
             && self.chunks.is_sorted_by(|(a, ..), (b, ..)| a < b);

@@ -49,6 +49,7 @@ def run(app: App, connection: Launcher) -> None:
             clients=app.clients,
             rounds=call.num_rounds,
             evaluates=True,
+            dtypes=model.dtypes,
             updates=_statistics.update_rules(len(model.variables), statistics),
         )
         training = _Training(app, connection, call, model, values)

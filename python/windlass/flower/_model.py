@@ -33,7 +33,7 @@ class Model:
         self._layout = FlatLayout(
             np.broadcast_to(np.zeros((), dtype), shape) for _, shape, dtype in signature
         )
-        self.size = self._layout.size
+        self.size, self.dtypes = self._layout.size, self._layout.dtypes
         self.variables = [(f"parameter{index}", shape) for index, shape in enumerate(self._layout.shapes)]
 
     @classmethod

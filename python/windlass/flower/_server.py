@@ -195,6 +195,7 @@ class _Rounds:
             "cohort": self._cohort or clients,
             "quorum": 1,
             "has_client_state": True,
+            "dtypes": self._model.dtypes,
             "evaluates": self._call.evaluate_fn is not None or fraction_evaluate > 0,
         }
         if self._optimizer is not None:

@@ -23,21 +23,26 @@ pub(crate) fn decode(chunk: &Chunk, payload: Blob, codec: Codec) -> Result<(Arc<
     if expected != found {
         return Err(Reject::WrongPayload { expected, found });
     }
-    let (mut encoded, opaque) = payload.split_at(payload.len() - chunk.opaque.bytes as usize);
+    let (encoded, opaque) = payload.split_at(payload.len() - chunk.opaque.bytes as usize);
     if encoded.is_empty() && (!chunk.has_elements() || chunk.segments.is_empty()) {
         return Ok((Arc::default(), payload));
     }
+    Ok((decode_elements(chunk, &payload, codec)?, opaque.into()))
+}
+
+/// Decodes the elements at the start of a payload that is long enough for the chunk's segments.
+pub(super) fn decode_elements(chunk: &Chunk, payload: &Blob, codec: Codec) -> Result<Arc<Vec<f32>>, Reject> {
     if chunk.is_f32(codec) {
-        return Ok((Arc::clone(payload.words()), opaque.into()));
+        return Ok(Arc::clone(payload.words()));
     }
-    let (mut elements, mut start) = (vec![0.0; chunk.elements() as usize], 0);
+    let (mut elements, mut start, mut encoded) = (vec![0.0; chunk.elements() as usize], 0, &payload[..]);
     for segment in &chunk.segments {
         let (bytes, end) = (&encoded[..segment.bytes as usize], start + segment.elements as usize);
         let decoded = codec.for_precision(segment.precision).decode(bytes, &mut elements[start..end]);
         decoded.map_err(|error| Reject::Undecodable { reason: error.to_string() })?;
         (encoded, start) = (&encoded[bytes.len()..], end);
     }
-    Ok((Arc::new(elements), opaque.into()))
+    Ok(Arc::new(elements))
 }
 
 /// Computes the result of a complete chunk, consuming the elements of its contributions. Returns `None` if a
@@ -67,7 +72,7 @@ pub(super) fn reduce(
         return None;
     }
     let result = if is_summable && !nodes.is_empty() {
-        sum::add(sum::take_node_terms(contributions, nodes, len), len, divisor)
+        sum::add(sum::take_node_terms(contributions, nodes), len, divisor)
     } else {
         match <[_; 1]>::try_from(sum::take_terms(contributions.values_mut())) {
             // Multiplying by the weight and dividing by it would round twice.
@@ -90,7 +95,7 @@ fn reduce_tensors(
 }
 
 /// Encodes the mean of a chunk, in the chunk's segments.
-fn encode(mean: Vec<f32>, chunk: &Chunk, codec: Codec) -> Blob {
+pub(super) fn encode(mean: Vec<f32>, chunk: &Chunk, codec: Codec) -> Blob {
     if chunk.is_f32(codec) {
         let bytes = 4 * mean.len();
         return Blob::from_words(mean, bytes);

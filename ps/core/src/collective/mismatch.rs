@@ -24,12 +24,9 @@ pub(super) fn find(contributions: &BTreeMap<WorkerId, ChunkContribution>) -> Opt
 }
 
 fn chunks_match(a: &Chunk, b: &Chunk) -> bool {
-    let shape = |chunk: &Chunk| {
-        Vec::from_iter(chunk.segments.iter().map(|segment| (segment.elements, segment.precision)))
-    };
     let reduced =
         |chunk: &Chunk| matches!(chunk.call.operation, CollectiveOp::Combine { .. }).then_some(chunk.opaque);
-    a.call == b.call && shape(a) == shape(b) && reduced(a) == reduced(b)
+    a.call == b.call && a.has_segments_of(b) && reduced(a) == reduced(b)
 }
 
 /// Describes a call by its tag. If `other` has the same tag, adds the details that distinguish the two calls.

@@ -138,7 +138,6 @@ fn decline_reply(session: SessionId, call: CallId) -> Effect {
 
 /// Sums the workers' chunks into one message for the shard. Returns `None` if the chunks do not match.
 fn sum_chunks(summands: Vec<WorkerChunk>) -> Option<Effect> {
-    let (len, _) = sum::size_and_weight(&summands.first()?.chunk);
     let (mut chunks, mut terms, mut notes) = (Vec::new(), Vec::new(), Vec::new());
     for WorkerChunk { worker, incarnation, chunk, payload, .. } in summands {
         let (_, weight) = sum::size_and_weight(&chunk);
@@ -152,6 +151,7 @@ fn sum_chunks(summands: Vec<WorkerChunk>) -> Option<Effect> {
     }
     let header = NodeSum { chunks };
     header.check(Codecs::default()).ok()?;
-    let sum = sum::add(terms, len, None).map(|sum| Blob::from_words(sum, 4 * len));
+    let form = sum::NodeForm::of(header.chunks.iter().map(|(.., chunk)| chunk));
+    let sum = form.and_then(|form| form.encode(terms));
     Some(Effect::Forward(header, vec![sum.unwrap_or_default(), notes[..].into()]))
 }

@@ -2,16 +2,18 @@
 //!
 //! If the plan groups the workers by node, each node's contributions are added in rank order, and then the
 //! nodes' sums are added in node order. The result does not depend on whether a node's sum was computed by
-//! that node's server or by the shard.
+//! that node's server or by the shard, because the shard also rounds a sum as the wire would have.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use windlass_common::blob::Blob;
+use windlass_common::codec::Codec;
 use windlass_common::ids::WorkerId;
 use windlass_common::kernels::reduce::{ScaledContribution, accumulate, scaled_mean};
-use windlass_common::wire::{Chunk, CollectiveOp};
+use windlass_common::wire::{Chunk, CollectiveOp, NodeSum, Reject};
 
-use super::{ChunkContribution, LentElements};
+use super::{ChunkContribution, LentElements, combine};
 
 /// One term of a weighted sum, with its weight.
 type WeightedTerm = (Term, f32);
@@ -36,8 +38,44 @@ impl Term {
 #[derive(Clone, Debug)]
 pub(crate) struct PartialSum {
     /// The workers whose contributions are in the sum, in rank order.
-    pub(crate) members: Vec<WorkerId>,
-    pub(crate) elements: Arc<Vec<f32>>,
+    pub(super) members: Vec<WorkerId>,
+    pub(super) elements: Arc<Vec<f32>>,
+}
+
+impl PartialSum {
+    /// Decodes a checked sum from a payload of the right length.
+    pub(crate) fn decode(sum: &NodeSum, payload: &Blob) -> Result<Self, Reject> {
+        let form = NodeForm::of(sum.chunks.iter().map(|(.., chunk)| chunk));
+        let elements = form.map(|form| form.decode(payload)).transpose()?.unwrap_or_default();
+        Ok(Self { members: sum.chunks.iter().map(|&(worker, ..)| worker).collect(), elements })
+    }
+}
+
+/// The form in which the sum of a node's chunks is sent. See [`NodeSum`].
+pub(super) struct NodeForm<'a> {
+    /// One of the chunks that have elements.
+    chunk: &'a Chunk,
+    /// The total weight of the chunks, if their mean is sent.
+    divisor: Option<f32>,
+}
+
+impl<'a> NodeForm<'a> {
+    /// Returns `None` if no chunk has a weight.
+    pub(super) fn of(chunks: impl Iterator<Item = &'a Chunk> + Clone) -> Option<Self> {
+        let chunk = chunks.clone().find(|chunk| size_and_weight(chunk).1 > 0.0)?;
+        let total = || chunks.map(|chunk| chunk.weight).sum::<f64>() as f32;
+        Some(Self { chunk, divisor: (!chunk.is_f32(Codec::Native)).then(total) })
+    }
+
+    /// Adds the terms of the chunks, and encodes the result.
+    pub(super) fn encode(&self, terms: Vec<WeightedTerm>) -> Option<Blob> {
+        let sum = add(terms, size_and_weight(self.chunk).0, self.divisor)?;
+        Some(combine::encode(sum, self.chunk, Codec::Native))
+    }
+
+    fn decode(&self, payload: &Blob) -> Result<Arc<Vec<f32>>, Reject> {
+        combine::decode_elements(self.chunk, payload, Codec::Native)
+    }
 }
 
 /// The number of elements that a chunk contributes to a sum, and the chunk's weight.
@@ -92,7 +130,6 @@ pub(super) fn take_terms<'a>(
 pub(super) fn take_node_terms(
     contributions: &mut BTreeMap<WorkerId, ChunkContribution>,
     nodes: &[u32],
-    len: usize,
 ) -> Vec<WeightedTerm> {
     let mut by_node = BTreeMap::<_, Vec<_>>::new();
     for (worker, own) in contributions {
@@ -100,12 +137,13 @@ pub(super) fn take_node_terms(
     }
     let term = |mut members: Vec<&mut ChunkContribution>| {
         let mut received = Vec::from_iter(members.iter_mut().filter_map(|own| own.partial_sum.take()));
-        let has_weight = members.iter().any(|own| size_and_weight(&own.chunk).1 > 0.0);
+        let terms = take_terms(members.iter_mut().map(|own| &mut **own));
+        let form = NodeForm::of(members.iter().map(|own| &own.chunk))?;
         let sum = match received.pop() {
-            Some(partial) => has_weight.then_some(partial.elements),
-            None => add(take_terms(members.into_iter()), len, None).map(Arc::new),
+            Some(partial) => partial.elements,
+            None => form.decode(&form.encode(terms)?).expect("an encoded sum is valid"),
         };
-        sum.map(|sum| (Term::Owned(sum), 1.0))
+        Some((Term::Owned(sum), form.divisor.unwrap_or(1.0)))
     };
     by_node.into_values().filter_map(term).collect()
 }

@@ -101,7 +101,7 @@ impl<B: PushedGradient> Shard<B> {
         let (.., first) = &sum.chunks[0];
         let (group, index, mut notes) =
             (first.call.group.id, first.index, &payload[sum.sum_bytes() as usize..]);
-        let members = Vec::from_iter(sum.chunks.iter().map(|&(worker, ..)| worker));
+        let partial_sum = PartialSum::decode(&sum, &payload)?;
         let added = sum.chunks.into_iter().try_for_each(|(worker, incarnation, chunk)| {
             self.check_sender(from.run, from.lineage, worker, incarnation)?;
             let contribution = ChunkContribution {
@@ -109,17 +109,14 @@ impl<B: PushedGradient> Shard<B> {
                 chunk,
                 elements: Arc::default(),
                 lent: None,
-                partial_sum: Some(PartialSum {
-                    members: members.clone(),
-                    elements: Arc::clone(payload.words()),
-                }),
+                partial_sum: Some(partial_sum.clone()),
                 sessions: vec![session],
                 arrived_at: now,
             };
             self.contribute(worker, contribution, out)
         });
         // The result can reuse this memory only if nothing else refers to it.
-        drop(payload);
+        drop((payload, partial_sum));
         self.complete_chunk(now, group, index, out);
         added
     }
