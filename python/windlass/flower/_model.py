@@ -2,7 +2,7 @@
 
 import contextlib
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import numpy as np
@@ -11,7 +11,8 @@ from numpy.typing import NDArray
 
 from .._clients._loop import Diverged, Update
 from .._errors import refused
-from .._state._layout import Flat, FlatLayout
+from .._state._layout import Flat, FlatLayout, flatten
+from .._state._measures import is_finite
 from .._state._statistics import as_pushed
 from .._windlass import Refused
 from ._records import client_of
@@ -52,32 +53,36 @@ class Model:
 
     def pack(self, record: ArrayRecord, owner: str) -> Flat:
         """Returns the arrays as flat parameters. Errors refer to their source as `owner`."""
-        names = [name for name, _, _ in self.signature]
-        if differing := sorted(set(names) ^ set(record)):
+        flat = np.empty(self.size, np.float32)
+        self._layout.pack(self._decode(record, owner), flat)
+        self.check_finite(flat, owner)
+        return flat
+
+    def _decode(self, record: ArrayRecord, owner: str) -> Iterator[NDArray[Any]]:
+        """Yields the checked arrays one at a time, so that each is used while it is still in the cache."""
+        if differing := sorted({name for name, _, _ in self.signature} ^ set(record)):
             raise refused(
                 f"the arrays of {owner} and the initial arrays have different keys, such as `{differing[0]}`",
                 hint="return every array of `initial_arrays`, and keep private layers in `context.state`",
             )
-        arrays = [record[name].numpy() for name in names]
-        for array, (name, shape, _) in zip(arrays, self.signature, strict=True):
+        for name, shape, _ in self.signature:
+            array = record[name].numpy()
             _check_array(array, shape, f"the array `{name}` of {owner}")
-        flat = np.empty(self.size, np.float32)
-        self._layout.pack(arrays, flat)
-        self.check_finite(flat, owner)
-        return flat
+            yield array
 
     def unpack(self, flat: Flat, is_initial: bool = False) -> ArrayRecord:
         """Returns the global model. As in Flower, integer arrays are float64 once they have been averaged."""
         record = ArrayRecord()
         for view, (name, _, dtype) in zip(self._layout.views(flat), self.signature, strict=True):
             is_integer = np.dtype(dtype).kind in "iub"
-            record[name] = Array(_snapped(view) if is_integer and not is_initial else view.astype(dtype))
+            is_mean = is_integer and not is_initial
+            record[name] = Array(_snapped(view) if is_mean else view.astype(dtype, copy=False))
         return record
 
     def check_finite(self, flat: Flat, owner: str) -> None:
         """Raises `Diverged` if a parameter is NaN or infinite."""
         for view, (name, _, _) in zip(self._layout.views(flat), self.signature, strict=True):
-            if not np.isfinite(view).all():
+            if not is_finite(view):
                 raise Diverged(f"the array `{name}` of {owner}")
 
     def update_of(
@@ -103,14 +108,13 @@ class Model:
                 f"the metric `{weight_key}` of {owner} is {'missing' if weight is None else weight}",
                 hint=f"it weights the client's update, and must be a whole number from 0 to {_INTEGER_MAX}",
             )
-        delta = self.pack(arrays[0], owner)
+        delta = self._layout.subtract(values, self._decode(arrays[0], owner))
+        self.check_finite(delta, owner)
         if weight == 0:
             return None
-        places = [self._layout.slices[index] for index in mixed]
-        statistics = [as_pushed(delta[place], values[place]) for place in places]
-        np.subtract(values, delta, out=delta)
-        for place, pushed in zip(places, statistics, strict=True):
-            delta[place] = pushed
+        for index in mixed:
+            place, statistic = self._layout.slices[index], arrays[0][self.signature[index][0]].numpy()
+            delta[place] = as_pushed(flatten(statistic), values[place])
         loss = metrics[0].get("loss", metrics[0].get("train_loss"))
         return Update(delta, int(weight), loss if isinstance(loss, (int, float)) else math.nan)
 

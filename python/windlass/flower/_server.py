@@ -129,6 +129,8 @@ class _Rounds:
         values = self._model.pack(call.initial_arrays, "the initial model")
         declaration = self._declaration(app.clients)
         self._journal.declare(declaration)
+        # Only the launcher's evaluator needs the digests of the models, which take long for a large model.
+        self._needs_digests = declaration["options"]["evaluates"]
         self._worker = thread.worker = Worker(app, connection, declaration, values)
         self._plan = self._worker.plan
         if (self._plan.rounds, self._plan.clients) != (call.num_rounds, app.clients):
@@ -268,7 +270,7 @@ class _Rounds:
         federated = self._result.evaluate_metrics_clientapp.get(round_)
         return {
             "evaluate": replies,
-            "digest": model_digest(values),
+            "digest": model_digest(values) if self._needs_digests else "",
             "centralized": None if centralized is None else dict(centralized),
             "federated": None if federated is None else dict(federated),
         }
