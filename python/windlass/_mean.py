@@ -21,8 +21,9 @@ def mean(value: Any, weight: float | None = None) -> Any:
     each other, as within an epoch of async, the mean uses each worker's latest value from the same line of
     the script.
 
-    In a study, calls before training begins pool statistics of the sites' data. A site that restarts or joins
-    late gets the same results. Once training has begun, the function warns and returns the site's own value.
+    In a study, a call that is made before training pools statistics of the sites' data. A site that restarts
+    or joins late gets the same results. Once training has begun, the function warns and returns the site's
+    own value.
 
     Args:
         value: A number, an array or a tensor.

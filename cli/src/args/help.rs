@@ -268,7 +268,7 @@ fn adapt(command: &str, flag: Arg) -> Arg {
             described(flag, "Batch size per worker or client [default: 64; 10 if all modes are federated]")
         }
         ("compare", "epochs") => described(flag, "Budget of every mode, rounded to whole fedavg rounds [default: 8]"),
-        ("compare", "rounds") => described(flag, "Budget of every mode, as the examples in this many fedavg rounds"),
+        ("compare", "rounds") => described(flag, "Train every mode on as many examples as this many fedavg rounds use"),
         ("compare", "evaluate_every") => described(
             flag,
             "Examples between evaluations, or rounds if fedavg is the only mode [default: a tenth of an epoch, but \

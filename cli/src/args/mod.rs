@@ -76,8 +76,8 @@ pub(crate) enum Command {
     Flower(Box<FlowerFlags>),
     /// Save a script's initial model, from which `windlass serve` starts a study
     ///
-    /// Runs the script until the script joins the run. The saved file contains the model, and none of the
-    /// script's code or data.
+    /// Runs the script up to the point where it would join a run. The saved file contains the model, and
+    /// none of the script's code or data.
     Describe(DescribeFlags),
     /// Run the server of a federated study, or a combiner
     ///
