@@ -35,8 +35,8 @@ def generate(rows: int, counters: int, ids: int, measurements: int) -> pd.DataFr
     labels = rng.integers(2, size=rows)
     return pd.DataFrame(
         {"label": labels}
-        | {f"n{index}": rng.integers(1000, size=rows) for index in range(counters)}
-        | {f"c{index}": words[rng.zipf(1.2, rows) % len(words)] for index in range(ids)}
+        | {f"I{index}": rng.integers(1000, size=rows) for index in range(counters)}
+        | {f"C{index}": words[rng.zipf(1.2, rows) % len(words)] for index in range(ids)}
         | {f"x{index}": (rng.normal(size=rows) + 0.3 * labels).round(4) for index in range(measurements)}
     )
 

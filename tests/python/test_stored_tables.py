@@ -61,7 +61,7 @@ def random_table(seed):
         "label": rng.random(rows) < 0.5,
     }
     last = [some(days), some([True, False]), some([1, 2, 3]), some(["bus", "test", "train"])][seed % 4]
-    return pd.DataFrame(columns).assign(last=sorted(last))
+    return pd.DataFrame(columns).rename(columns={"note": "Note"}).assign(last=sorted(last))
 
 
 @needs_parquet

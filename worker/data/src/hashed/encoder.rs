@@ -102,10 +102,7 @@ impl FeatureEncoder {
         numbers: &mut NumberParser,
     ) -> Result<u64, CellError> {
         if !self.is_numeric() {
-            let Some(id) = row.stored_id(column, |cell| self.hash(self.seed, cell)) else {
-                return Ok(self.hash(self.seed, &row[column]));
-            };
-            return Ok(id);
+            return Ok(self.hash_cell(self.seed, row, column));
         }
         match numbers.read(row, column, 0) {
             Ok(number) => Ok(number.to_bits().into()),
@@ -117,7 +114,18 @@ impl FeatureEncoder {
     /// The term of a category in the hash of its row. `id` is its word, if that is already known.
     #[inline(always)]
     pub(super) fn category_term(&self, row: &Record, column: usize, id: Option<u64>) -> u64 {
-        id.filter(|_| self.term_seed == self.seed).unwrap_or_else(|| self.hash(self.term_seed, &row[column]))
+        match id {
+            Some(id) if self.term_seed == self.seed => id,
+            _ => self.hash_cell(self.term_seed, row, column),
+        }
+    }
+
+    #[inline(always)]
+    fn hash_cell(&self, seed: u64, row: &Record, column: usize) -> u64 {
+        match row.stored_id(column, usize::from(seed != self.seed), |cell| self.hash(seed, cell)) {
+            Some(hash) => hash,
+            None => self.hash(seed, &row[column]),
+        }
     }
 
     /// Adds the feature for a word to the unfinished row of a batch.

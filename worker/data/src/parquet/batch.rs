@@ -52,12 +52,15 @@ enum Spelling {
     Legacy,
 }
 
+/// The hashes of some strings, for each slot of [`Batch::id`].
+type Hashes = [OnceCell<Vec<u64>>; 2];
+
 #[derive(Debug)]
 enum Column {
     Constant(String),
     Text(BinaryViewArray),
     /// The keys and the strings, and the results of [`Batch::id`] for the strings and for the rows.
-    Dictionary(Int32Array, ArrayRef, Rc<OnceCell<Vec<u64>>>, OnceCell<Vec<u64>>),
+    Dictionary(Int32Array, ArrayRef, Rc<Hashes>, Hashes),
     /// Values, and their text once that is needed.
     Typed(ArrayRef, Spelling, OnceCell<BinaryViewArray>),
 }
@@ -93,7 +96,7 @@ impl Batch {
                         }
                         _ => Rc::default(),
                     };
-                    Column::Dictionary(keys, values, ids, OnceCell::new())
+                    Column::Dictionary(keys, values, ids, Hashes::default())
                 }
                 _ if rules.is_legacy => Column::Typed(array, Spelling::Legacy, OnceCell::new()),
                 _ if leaf.logical_type_ref() == Some(&LogicalType::Uuid) => {
@@ -119,17 +122,25 @@ impl Batch {
 
     /// See [`Record::stored_id`](crate::record::Record::stored_id).
     #[inline]
-    pub(crate) fn id(&self, row: usize, column: usize, hash: impl Fn(&[u8]) -> u64) -> Option<u64> {
+    pub(crate) fn id(
+        &self,
+        row: usize,
+        column: usize,
+        slot: usize,
+        hash: impl Fn(&[u8]) -> u64,
+    ) -> Option<u64> {
         let Column::Dictionary(keys, values, of_values, of_rows) = &self.columns[column] else {
             return None;
         };
         let gather = || {
             let strings = values.as_string::<i32>().iter().map(Option::unwrap_or_default);
-            let (ids, null) =
-                (of_values.get_or_init(|| strings.map(|text| hash(text.as_bytes())).collect()), hash(b""));
+            let (ids, null) = (
+                of_values[slot].get_or_init(|| strings.map(|text| hash(text.as_bytes())).collect()),
+                hash(b""),
+            );
             keys.iter().map(|key| key.map_or(null, |key| ids[key as usize])).collect()
         };
-        Some(of_rows.get_or_init(gather)[row])
+        Some(of_rows[slot].get_or_init(gather)[row])
     }
 
     pub(crate) fn cell(&self, row: usize, column: usize) -> &[u8] {

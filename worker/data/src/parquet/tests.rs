@@ -30,7 +30,7 @@ fn table(numbers: &[i32]) -> (Vec<(&'static str, ArrayRef)>, String) {
     let (label, tax) = (|n: i32| (n % 11 > 0).then_some(n % 3), each().map(i128::from));
     let columns: [(_, ArrayRef); _] = [
         ("user", Arc::new(Float64Array::from_iter_values(each().map(f64::from)))),
-        ("item", Arc::new(StringArray::from_iter_values(each().map(|n| format!("é{}", n % 9))))),
+        ("Item", Arc::new(StringArray::from_iter_values(each().map(|n| format!("é{}", n % 9))))),
         ("price", Arc::new(Float64Array::from_iter(each().map(price)))),
         ("tax", Arc::new(Decimal128Array::from_iter_values(tax).with_precision_and_scale(9, 2).unwrap())),
         ("day", Arc::new(Date32Array::from_iter_values(each().map(|n| n % 5)))),
@@ -50,7 +50,7 @@ fn table(numbers: &[i32]) -> (Vec<(&'static str, ArrayRef)>, String) {
     };
     (
         columns.into(),
-        "user,item,price,tax,day,at,label,new\n".to_owned() + &String::from_iter(each().map(line)),
+        "user,Item,price,tax,day,at,label,new\n".to_owned() + &String::from_iter(each().map(line)),
     )
 }
 
@@ -77,7 +77,7 @@ fn examples(path: &Path, parts: u32) -> (u64, String, Vec<SparseBatch>) {
     (plan.data.schema, plan.data.validation) = Default::default();
     let files = TextFiles::of_plan(path, &plan).unwrap().unwrap().train;
     let schema = &mut plan.data.schema;
-    (schema.missing, schema.dropped) = (Some(Vec::new()), vec!["item".into(), "at".into()]);
+    (schema.missing, schema.dropped) = (Some(Vec::new()), vec!["Item".into(), "at".into()]);
     schema.booleans.insert("new".into());
     schema.categories.insert("day".into(), vec!["1970-01-02".into()]);
     let dense = load_for_plan(&plan, path).unwrap();
@@ -88,7 +88,7 @@ fn examples(path: &Path, parts: u32) -> (u64, String, Vec<SparseBatch>) {
     let mut hashed =
         HashedSchema { numeric, target: Some([0.0, 1.0]), shuffle_rows: 200, ..HashedSchema::default() };
     plan.data.schema = Default::default();
-    plan.data.schema.features = "user item price tax day at new".split(' ').map(String::from).collect();
+    plan.data.schema.features = "user Item price tax day at new".split(' ').map(String::from).collect();
     plan.data.schema.hashed = Some(hashed.clone());
     let scan = scan(&plan, path, &files, Some(true), usize::MAX).unwrap();
     (hashed.files, [hashed.test_set, _]) = (scan.files, scan.held_out.map(RowList));
@@ -145,7 +145,7 @@ fn later_parts_have_the_columns_of_the_first() {
     let mut plan = Plan { format: FORMAT, ..released_plan() };
     plan.data.schema = Default::default();
     let inferred = infer_parts(&plan, &files.train, Extent::Sample).unwrap().columns;
-    assert!(inferred.iter().map(|column| &column.name).eq("user item price tax day at new".split(' ')));
+    assert!(inferred.iter().map(|column| &column.name).eq("user Item price tax day at new".split(' ')));
     let schema = &mut plan.data.schema;
     (schema.features, schema.classes) = (vec!["tax".into()], vec!["0".into()]);
     let (_, ids) = load_unlabeled_with_ids(&plan, &path("parts"), Some("1")).unwrap();
