@@ -2,9 +2,9 @@
 
     python benches/peers/interfaces.py [WAY]... [--sizes small,large] [--repeats N]
 
-The scripts are in ways/. The two systems take turns, and each figure is the median of the repeats. A ratio
-above 1 means that Windlass is better. Requires Linux, root, iproute2, the packages of
-tests/requirements-ci.txt, and `flwr[simulation]`.
+The scripts are in ways/. The two systems take turns, and each figure is the median of the repeats. A cell
+shows Windlass's figure and then the peer's, and a ratio above 1 means that Windlass is better. Requires
+Linux, root, iproute2, the packages of tests/requirements-ci.txt, and `flwr[simulation]`.
 """
 
 import argparse

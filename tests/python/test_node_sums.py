@@ -102,6 +102,22 @@ def test_sums_match_one_process_and_resume_bitwise_on_other_nodes(network, works
 
 
 @requires("torch")
+@pytest.mark.parametrize("dtype", ["bfloat16", pytest.param("float16", marks=pytest.mark.slow)])
+def test_a_half_precision_all_reduce_sends_one_rounded_sum_per_node(network, workspace, dtype):
+    # The length is odd, so that the last chunk does not fill a whole number of words.
+    source = f"""
+    dist.init_process_group("gloo")
+    a, b, c = torch.randn(3, 512 * 512 + 1, generator=torch.Generator().manual_seed(0)).to(torch.{dtype})
+    tensor = [a, b, c][rank].clone()
+    dist.all_reduce(tensor)
+    assert torch.equal(tensor, a + b + c)
+    """
+    script = ranks.write(workspace, source)
+    finish(join(network, [0, 0, 1], "run", "--", sys.executable, "-m", "windlass", script))
+    assert 0.3 * MODEL_BYTES <= workspace.summary()["node_sum_bytes"] <= 0.7 * MODEL_BYTES
+
+
+@requires("torch")
 def test_ddp_scripts_send_one_sum_per_node(network, workspace, monkeypatch):
     monkeypatch.setenv("WINDLASS_NETWORK_THREADS", "3")
     source = """

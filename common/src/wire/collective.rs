@@ -98,7 +98,7 @@ impl CollectiveOp {
         }
     }
 
-    /// The number of elements, if this is an uncompressed sum in f32 for all members, which a node can add up first.
+    /// The number of elements, if this is an uncompressed sum of floats for all members, which a node can add up first.
     pub fn summable_elements(&self) -> Option<u64> {
         match *self {
             Self::Mean { elements, tensors: None } => Some(elements),
@@ -108,6 +108,20 @@ impl CollectiveOp {
                 reduction: Reduction::Sum | Reduction::Mean,
                 receivers: None,
             } => Some(bytes / 4),
+            Self::Combine { bytes, .. } => self.half_sum().map(|_| bytes / 2),
+            _ => None,
+        }
+    }
+
+    /// The type of the elements, if this is a sum of half-precision tensors for all members.
+    pub fn half_sum(&self) -> Option<ElementType> {
+        match *self {
+            Self::Combine {
+                element: element @ (ElementType::F16 | ElementType::Bf16),
+                reduction: Reduction::Sum,
+                receivers: None,
+                ..
+            } => Some(element),
             _ => None,
         }
     }
@@ -293,6 +307,7 @@ impl Chunk {
 /// A chunk that has been summed over all workers of a node, with their headers in rank order. The payload
 /// holds the weighted sum in f32, unless all weights are 0, followed by the workers' notes. A chunk with half-precision
 /// segments has the weighted mean instead, in the precisions of its segments, because a sum could overflow float16.
+/// A [`CollectiveOp::half_sum`] has the sum in the type of its tensors.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub struct NodeSum {
     /// The sender and header of each chunk in the sum, in rank order.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use windlass_common::blob::Blob;
+use windlass_common::blob::{Blob, bytes_of_floats};
 use windlass_common::codec::Codec;
 use windlass_common::ids::WorkerId;
 use windlass_common::kernels::elementwise::{self, ElementType, Reduction};
@@ -63,8 +63,11 @@ pub(super) fn reduce(
         CollectiveOp::Combine { element: ElementType::F32, reduction: Reduction::Mean, .. } => {
             Some(total as f32)
         }
+        CollectiveOp::Combine { element, .. } if is_summable && !nodes.is_empty() => {
+            return Some(sum_halves_by_node(contributions, nodes, element));
+        }
         CollectiveOp::Combine { element, reduction, .. } => {
-            return Some(reduce_tensors(contributions, element, reduction));
+            return Some(reduce_tensors(contributions.values().map(|own| &own.opaque), element, reduction));
         }
         _ => Some(total as f32),
     };
@@ -83,13 +86,30 @@ pub(super) fn reduce(
     Some(encode(result.unwrap_or_else(|| vec![0.0; len]), &contributions.values().next()?.chunk, codec))
 }
 
-/// Reduces the members' opaque bytes elementwise, in rank order. All inputs have the same length.
-fn reduce_tensors(
-    contributions: &BTreeMap<WorkerId, ChunkContribution>,
+/// Adds half-precision tensors in the order of [`sum`], and rounds the sum of each node to their type.
+fn sum_halves_by_node(
+    contributions: &mut BTreeMap<WorkerId, ChunkContribution>,
+    nodes: &[u32],
+    element: ElementType,
+) -> Blob {
+    let sum_of_node = |members: Vec<&mut ChunkContribution>| match members
+        .iter()
+        .find_map(|own| own.partial_sum.as_ref())
+    {
+        Some(sum) => bytes_of_floats(&sum.elements)[..members[0].chunk.opaque.bytes as usize].into(),
+        None => reduce_tensors(members.iter().map(|own| &own.opaque), element, Reduction::Sum),
+    };
+    let sums = Vec::from_iter(sum::by_node(contributions, nodes).map(sum_of_node));
+    reduce_tensors(sums.iter(), element, Reduction::Sum)
+}
+
+/// Reduces tensors of the same length elementwise, in their order.
+pub(super) fn reduce_tensors<'a>(
+    tensors: impl Iterator<Item = &'a Blob>,
     element: ElementType,
     reduction: Reduction,
 ) -> Blob {
-    let tensors = Vec::from_iter(contributions.values().map(|own| &*own.opaque));
+    let tensors = Vec::from_iter(tensors.map(|tensor| &tensor[..]));
     let len = tensors.first().map_or(0, |first| first.len());
     Blob::filled(len, |out| elementwise::reduce(element, reduction, &tensors, out))
 }

@@ -11,9 +11,10 @@ use windlass_common::wire::{Chunk, Codec};
 pub struct LentElements(Arc<dyn AsRef<[f32]> + Send + Sync>);
 
 impl LentElements {
-    /// Whether a chunk's payload consists only of floats that are summed, so that it can be lent.
+    /// Whether a chunk's payload consists only of f32 elements that are summed, so that it can be lent.
     pub fn suit(chunk: &Chunk) -> bool {
         chunk.call.operation.summable_elements().is_some()
+            && chunk.call.operation.half_sum().is_none()
             && chunk.note_bytes() == 0
             && chunk.is_f32(Codec::Native)
     }

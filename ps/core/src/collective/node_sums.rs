@@ -10,10 +10,10 @@
 //! order, and recognizes the chunks that it has already received.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use windlass_common::blob::Blob;
 use windlass_common::ids::{Incarnation, WorkerId};
+use windlass_common::kernels::elementwise::Reduction;
 use windlass_common::plan::Codecs;
 use windlass_common::wire::{CallId, Chunk, ChunkResult, Codec, NodeSum, Reject, WINDOW_MAX};
 
@@ -138,20 +138,25 @@ fn decline_reply(session: SessionId, call: CallId) -> Effect {
 
 /// Sums the workers' chunks into one message for the shard. Returns `None` if the chunks do not match.
 fn sum_chunks(summands: Vec<WorkerChunk>) -> Option<Effect> {
-    let (mut chunks, mut terms, mut notes) = (Vec::new(), Vec::new(), Vec::new());
-    for WorkerChunk { worker, incarnation, chunk, payload, .. } in summands {
-        let (_, weight) = sum::size_and_weight(&chunk);
-        notes.extend_from_slice(&payload[payload.len() - chunk.note_bytes()..]);
-        let elements = match chunk.is_f32(Codec::Native) {
-            true => Arc::clone(payload.words()),
-            false => combine::decode(&chunk, payload, Codec::Native).ok()?.0,
-        };
-        terms.extend((weight > 0.0).then_some((sum::Term::Owned(elements), weight as f32)));
-        chunks.push((worker, incarnation, chunk));
-    }
+    let (chunks, payloads): (_, Vec<_>) =
+        summands.into_iter().map(|own| ((own.worker, own.incarnation, own.chunk), own.payload)).unzip();
     let header = NodeSum { chunks };
     header.check(Codecs::default()).ok()?;
-    let form = sum::NodeForm::of(header.chunks.iter().map(|(.., chunk)| chunk));
-    let sum = form.and_then(|form| form.encode(terms));
+    if let Some(element) = header.chunks[0].2.call.operation.half_sum() {
+        let sum = combine::reduce_tensors(payloads.iter(), element, Reduction::Sum);
+        return Some(Effect::Forward(header, vec![sum]));
+    }
+    let (chunks, mut terms, mut notes) =
+        (header.chunks.iter().map(|(.., chunk)| chunk), Vec::new(), Vec::new());
+    for (chunk, payload) in chunks.clone().zip(payloads) {
+        notes.extend_from_slice(&payload[payload.len() - chunk.note_bytes()..]);
+        if let (_, weight) = sum::size_and_weight(chunk)
+            && weight > 0.0
+        {
+            let elements = combine::decode_elements(chunk, &payload, Codec::Native).ok()?;
+            terms.push((sum::Term::Owned(elements), weight as f32));
+        }
+    }
+    let sum = sum::NodeForm::of(chunks).and_then(|form| form.encode(terms));
     Some(Effect::Forward(header, vec![sum.unwrap_or_default(), notes[..].into()]))
 }

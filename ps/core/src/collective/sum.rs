@@ -131,10 +131,6 @@ pub(super) fn take_node_terms(
     contributions: &mut BTreeMap<WorkerId, ChunkContribution>,
     nodes: &[u32],
 ) -> Vec<WeightedTerm> {
-    let mut by_node = BTreeMap::<_, Vec<_>>::new();
-    for (worker, own) in contributions {
-        by_node.entry(nodes.get(worker.index())).or_default().push(own);
-    }
     let term = |mut members: Vec<&mut ChunkContribution>| {
         let mut received = Vec::from_iter(members.iter_mut().filter_map(|own| own.partial_sum.take()));
         let terms = take_terms(members.iter_mut().map(|own| &mut **own));
@@ -145,7 +141,19 @@ pub(super) fn take_node_terms(
         };
         Some((Term::Owned(sum), form.divisor.unwrap_or(1.0)))
     };
-    by_node.into_values().filter_map(term).collect()
+    by_node(contributions, nodes).filter_map(term).collect()
+}
+
+/// The contributions of each node, in rank order.
+pub(super) fn by_node<'a>(
+    contributions: &'a mut BTreeMap<WorkerId, ChunkContribution>,
+    nodes: &[u32],
+) -> impl Iterator<Item = Vec<&'a mut ChunkContribution>> {
+    let mut by_node = BTreeMap::<_, Vec<_>>::new();
+    for (worker, own) in contributions {
+        by_node.entry(nodes.get(worker.index())).or_default().push(own);
+    }
+    by_node.into_values()
 }
 
 /// Finds a worker whose partial sum does not cover exactly the contributions of its node. This happens if a
