@@ -2,6 +2,7 @@
 
 use std::cell::OnceCell;
 use std::fmt::{self, Write};
+use std::hint::black_box;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -26,6 +27,8 @@ use crate::record::AS_TEXT;
 /// The Julian day of 1970-01-01.
 const UNIX_EPOCH_DAY: i64 = 2_440_588;
 const DAY_S: i64 = 86_400;
+/// The number of rows that are prefetched together.
+const PREFETCH_ROWS: usize = 64;
 
 /// Where the cells of a column come from.
 pub(super) enum Source {
@@ -112,6 +115,24 @@ impl Batch {
 
     pub(crate) fn width(&self) -> usize {
         self.columns.len()
+    }
+
+    /// Loads the next numbers and ids into the cache, so that the misses overlap. A row has one cell of each column, and
+    /// the hardware does not follow that many streams.
+    pub(super) fn prefetch(&self, row: usize) {
+        if !row.is_multiple_of(PREFETCH_ROWS) {
+            return;
+        }
+        let (rows, mut bits) = (row..self.rows.min(row + PREFETCH_ROWS), 0);
+        for (column, numbers) in self.columns.iter().zip(&self.numbers) {
+            let lines = numbers.get(rows.clone()).unwrap_or_default().chunks(16);
+            bits = lines.fold(bits, |bits, line| bits ^ u64::from(line[line.len() - 1].to_bits()));
+            let Column::Dictionary(.., of_rows) = column else { continue };
+            for ids in of_rows.iter().filter_map(OnceCell::get) {
+                bits = ids[rows.clone()].chunks(8).fold(bits, |bits, line| bits ^ line[line.len() - 1]);
+            }
+        }
+        black_box(bits);
     }
 
     /// See [`Record::stored_number`](crate::record::Record::stored_number).

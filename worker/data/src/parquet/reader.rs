@@ -125,6 +125,7 @@ impl ParquetRecords {
             }
             let Some(row) = self.selected.last_mut().and_then(Iterator::next) else { return Ok(false) };
             self.selected.pop_if(|rows| rows.is_empty());
+            self.batch.0.prefetch(self.batch.1);
             self.batch.1 += 1;
             if row >= *position {
                 (record.stored, *position) = (Some((Rc::clone(&self.batch.0), self.batch.1 - 1)), row + 1);
