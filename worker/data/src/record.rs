@@ -47,11 +47,11 @@ impl Record {
         self.stored.as_ref().map_or(AS_TEXT, |(batch, row)| batch.number(*row, index))
     }
 
-    /// The hash of a cell that is in the dictionary of a Parquet column. Each entry is hashed only once, so a column must
-    /// have only one `hash` for each `slot`, which is 0 or 1.
+    /// Two hashes of a cell that is in the dictionary of a Parquet column. Each entry is hashed only once, so a column must
+    /// have only one `hash`.
     #[inline(always)]
-    pub(super) fn stored_id(&self, index: usize, slot: usize, hash: impl Fn(&[u8]) -> u64) -> Option<u64> {
-        self.stored.as_ref().and_then(|(batch, row)| batch.id(*row, index, slot, hash))
+    pub(super) fn stored_hashes(&self, index: usize, hash: impl Fn(&[u8]) -> [u64; 2]) -> Option<[u64; 2]> {
+        self.stored.as_ref().and_then(|(batch, row)| batch.hashes(*row, index, hash))
     }
 
     /// Whether all cells are empty, as in the rows that spreadsheets write below a table.

@@ -122,8 +122,12 @@ impl FeatureEncoder {
 
     #[inline(always)]
     fn hash_cell(&self, seed: u64, row: &Record, column: usize) -> u64 {
-        match row.stored_id(column, usize::from(seed != self.seed), |cell| self.hash(seed, cell)) {
-            Some(hash) => hash,
+        let id_and_term = |cell: &[u8]| {
+            let id = self.hash(self.seed, cell);
+            [id, if self.term_seed == self.seed { id } else { self.hash(self.term_seed, cell) }]
+        };
+        match row.stored_hashes(column, id_and_term) {
+            Some(hashes) => hashes[usize::from(seed != self.seed)],
             None => self.hash(seed, &row[column]),
         }
     }

@@ -55,14 +55,14 @@ enum Spelling {
     Legacy,
 }
 
-/// The hashes of some strings, for each slot of [`Batch::id`].
-type Hashes = [OnceCell<Vec<u64>>; 2];
+/// The two hashes of each of some strings. They are adjacent, so that one cache miss serves both.
+type Hashes = OnceCell<Vec<[u64; 2]>>;
 
 #[derive(Debug)]
 enum Column {
     Constant(String),
     Text(BinaryViewArray),
-    /// The keys and the strings, and the results of [`Batch::id`] for the strings and for the rows.
+    /// The keys and the strings, and the results of [`Batch::hashes`] for the strings and for the rows.
     Dictionary(Int32Array, ArrayRef, Rc<Hashes>, Hashes),
     /// Values, and their text once that is needed.
     Typed(ArrayRef, Spelling, OnceCell<BinaryViewArray>),
@@ -117,7 +117,7 @@ impl Batch {
         self.columns.len()
     }
 
-    /// Loads the next numbers and ids into the cache, so that the misses overlap. A row has one cell of each column, and
+    /// Loads the next numbers and hashes into the cache, so that the misses overlap. A row has one cell of each column, and
     /// the hardware does not follow that many streams.
     pub(super) fn prefetch(&self, row: usize) {
         if !row.is_multiple_of(PREFETCH_ROWS) {
@@ -127,9 +127,10 @@ impl Batch {
         for (column, numbers) in self.columns.iter().zip(&self.numbers) {
             let lines = numbers.get(rows.clone()).unwrap_or_default().chunks(16);
             bits = lines.fold(bits, |bits, line| bits ^ u64::from(line[line.len() - 1].to_bits()));
-            let Column::Dictionary(.., of_rows) = column else { continue };
-            for ids in of_rows.iter().filter_map(OnceCell::get) {
-                bits = ids[rows.clone()].chunks(8).fold(bits, |bits, line| bits ^ line[line.len() - 1]);
+            if let Column::Dictionary(.., of_rows) = column
+                && let Some(hashes) = of_rows.get()
+            {
+                bits = hashes[rows.clone()].chunks(4).fold(bits, |bits, line| bits ^ line[line.len() - 1][0]);
             }
         }
         black_box(bits);
@@ -141,27 +142,24 @@ impl Batch {
         self.numbers[column].get(row).copied().unwrap_or(AS_TEXT)
     }
 
-    /// See [`Record::stored_id`](crate::record::Record::stored_id).
+    /// See [`Record::stored_hashes`](crate::record::Record::stored_hashes).
     #[inline]
-    pub(crate) fn id(
+    pub(crate) fn hashes(
         &self,
         row: usize,
         column: usize,
-        slot: usize,
-        hash: impl Fn(&[u8]) -> u64,
-    ) -> Option<u64> {
+        hash: impl Fn(&[u8]) -> [u64; 2],
+    ) -> Option<[u64; 2]> {
         let Column::Dictionary(keys, values, of_values, of_rows) = &self.columns[column] else {
             return None;
         };
         let gather = || {
             let strings = values.as_string::<i32>().iter().map(Option::unwrap_or_default);
-            let (ids, null) = (
-                of_values[slot].get_or_init(|| strings.map(|text| hash(text.as_bytes())).collect()),
-                hash(b""),
-            );
+            let (ids, null) =
+                (of_values.get_or_init(|| strings.map(|text| hash(text.as_bytes())).collect()), hash(b""));
             keys.iter().map(|key| key.map_or(null, |key| ids[key as usize])).collect()
         };
-        Some(of_rows[slot].get_or_init(gather)[row])
+        Some(of_rows.get_or_init(gather)[row])
     }
 
     pub(crate) fn cell(&self, row: usize, column: usize) -> &[u8] {

@@ -25,6 +25,6 @@ impl ParquetRecords {
     pub(crate) fn read(&mut self, _: &mut Record, _: &mut u64) -> Result<bool, DataError> { match *self {} }
     pub(crate) fn width(&self) -> usize { match *self {} }
     pub(crate) fn number(&self, _: usize, _: usize) -> f32 { match *self {} }
-    pub(crate) fn id(&self, _: usize, _: usize, _: impl Fn(&[u8]) -> u64) -> Option<u64> { match *self {} }
+    pub(crate) fn hashes(&self, _: usize, _: usize, _: impl Fn(&[u8]) -> [u64; 2]) -> Option<[u64; 2]> { match *self {} }
     pub(crate) fn cell(&self, _: usize, _: usize) -> &[u8] { match *self {} }
 }
