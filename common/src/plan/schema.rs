@@ -113,15 +113,18 @@ impl Plan {
         self.format < 20 || self.has_legacy_tables()
     }
 
-    /// The position that each input of a dense model would have if the columns were sorted by name.
+    /// The position that each input of a dense model would have if the inputs were sorted by their means. Unlike a name, a
+    /// mean is also the same in a file without a header. The result is empty if the plan has no means.
     pub(super) fn input_ranks(&self) -> Vec<u64> {
-        if self.depends_on_header() || self.model.name == CUSTOM_MODEL || self.hashed().is_some() {
+        let (columns, means) = (self.data.schema.input_columns(), self.data.schema.missing.as_deref());
+        let applies = !self.depends_on_header() && self.model.name != CUSTOM_MODEL;
+        let Some(means) = means.filter(|means| applies && means.len() == columns.len()) else {
             return Vec::new();
-        }
-        let columns = self.data.schema.input_columns();
+        };
+        // With shorter names first, numbered columns such as `x9` and `x10` keep their order.
+        let names = Vec::from_iter(columns.iter().map(|name| (name.chars().count(), name.to_lowercase())));
         let mut sorted = Vec::from_iter(0..columns.len());
-        // With shorter names first, numbered columns such as `x9` and `x10` are already sorted.
-        sorted.sort_by_cached_key(|&input| (columns[input].chars().count(), columns[input].to_lowercase()));
+        sorted.sort_by(|&a, &b| means[a].total_cmp(&means[b]).then_with(|| names[a].cmp(&names[b])));
         let mut ranks = vec![0; sorted.len()];
         (0..).zip(sorted).for_each(|(rank, input)| ranks[input] = rank);
         ranks

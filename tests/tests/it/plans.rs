@@ -40,17 +40,19 @@ fn only_plans_since_format_19_send_tensors_in_their_own_precision() {
 }
 
 #[test]
-fn only_plans_since_format_20_draw_initial_weights_by_the_names_of_the_columns() {
-    let initial = |format, columns: [&str; 2]| {
+fn only_plans_since_format_20_draw_initial_weights_by_the_means_of_the_columns() {
+    let initial = |format, columns: [&str; 2], means: [f32; 2]| {
         let mut plan = Plan { format, ..Plan::parse(FORMAT_3).unwrap() };
         let weight = Variable::new("weight", &[2, 1], Initializer::HeNormal { fan_in: 2 });
         (plan.model, plan.data.schema.features) =
             (Model::new("mlp:2-1", vec![weight]), columns.map(String::from).into());
+        plan.data.schema.missing = Some(means.into());
         plan.layout().unwrap().initial_values(1)
     };
-    let sorted = initial(20, ["x9", "X10"]);
-    assert_eq!(initial(20, ["x10", "x9"]), [sorted[1], sorted[0]]);
-    assert_eq!(initial(19, ["x10", "x9"]), sorted);
+    let sorted = initial(20, ["b", "a"], [-1.0, 2.0]);
+    assert_eq!(initial(20, ["a", "b"], [2.0, -1.0]), [sorted[1], sorted[0]]);
+    assert_eq!(initial(20, ["x10", "X9"], [0.5, 0.5]), [sorted[1], sorted[0]]);
+    assert_eq!(initial(19, ["a", "b"], [2.0, -1.0]), sorted);
 }
 
 #[test]
