@@ -105,8 +105,6 @@ pub struct Layout {
     variables: Vec<Variable>,
     /// The start offset of each variable, followed by the total number of parameters.
     offsets: Vec<u64>,
-    /// For each row of the first variable, the row whose initial parameters it takes. Empty if each row takes its own.
-    input_ranks: Vec<u64>,
 }
 
 impl Layout {
@@ -142,15 +140,7 @@ impl Layout {
                 .ok_or_else(|| LayoutError::TooLarge { name: name() })?;
             offsets.push(total);
         }
-        Ok(Self { variables, offsets, input_ranks: Vec::new() })
-    }
-
-    /// Permutes the initial weights of the model's inputs, if the first variable is a matrix with a row for each input.
-    pub(crate) fn with_input_ranks(self, input_ranks: Vec<u64>) -> Self {
-        match self.variables[0].shape[..] {
-            [rows, _] if rows == input_ranks.len() as u64 => Self { input_ranks, ..self },
-            _ => self,
-        }
+        Ok(Self { variables, offsets })
     }
 
     /// The variables in order.
@@ -185,32 +175,10 @@ impl Layout {
     /// Returns the initial parameters of the whole model, in layout order.
     pub fn initial_values(&self, seed: u64) -> Vec<f32> {
         let mut values = vec![0.0; self.total() as usize];
-        for (variable, range) in (0..).zip(self.ranges()) {
-            self.fill_initial(VariableId(variable), seed, 0, &mut values[range]);
+        for (variable, range) in self.variables.iter().zip(self.ranges()) {
+            variable.fill_initial(seed, 0, &mut values[range]);
         }
         values
-    }
-
-    /// Fills `values` with the initial parameters of one variable, beginning at its index `start`.
-    ///
-    /// # Panics
-    /// Panics if the model has no such variable, or if `start` is odd.
-    pub fn fill_initial(&self, id: VariableId, seed: u64, start: u64, values: &mut [f32]) {
-        let variable = &self.variables[id.index()];
-        if id.index() > 0 || self.input_ranks.is_sorted() {
-            return variable.fill_initial(seed, start, values);
-        }
-        let width = variable.shape[1];
-        let rows = self.input_ranks[(start / width) as usize..].iter().flat_map(|rank| {
-            // Parameters are drawn in pairs, so a row that begins at an odd index needs the parameter before it.
-            let skipped = rank * width % 2;
-            let mut row = vec![0.0; (skipped + width) as usize];
-            variable.fill_initial(seed, rank * width - skipped, &mut row);
-            row.into_iter().skip(skipped as usize)
-        });
-        for (value, initial) in values.iter_mut().zip(rows.skip((start % width) as usize)) {
-            *value = initial;
-        }
     }
 }
 
@@ -242,20 +210,5 @@ mod tests {
             error(vec![Variable::new("w", &[2], Initializer::HeNormal { fan_in: 0 })]).contains("fan_in")
         );
         assert!(error(vec![Variable::new("", &[2], Initializer::Zeros)]).contains("0 bytes"));
-    }
-
-    #[test]
-    fn any_slice_of_permuted_inputs_has_the_rows_of_their_ranks() {
-        let he = Initializer::HeNormal { fan_in: 4 };
-        let plain =
-            Layout::new(vec![Variable::new("a", &[4, 3], he), Variable::new("b", &[4, 3], he)]).unwrap();
-        let (values, permuted) = (plain.initial_values(1), plain.with_input_ranks(vec![3, 0, 2, 1]));
-        let expected = [3, 0, 2, 1, 4, 5, 6, 7].map(|row| &values[3 * row..][..3]).concat();
-        assert_eq!(permuted.initial_values(1), expected);
-        for start in [2, 4, 6] {
-            let mut slice = [0.0; 5];
-            permuted.fill_initial(VariableId(0), 1, start as u64, &mut slice);
-            assert_eq!(slice, expected[start..][..5]);
-        }
     }
 }

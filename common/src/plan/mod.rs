@@ -617,7 +617,7 @@ impl Plan {
     /// # Errors
     /// Fails if the variables are not a valid model. This cannot happen for a validated plan.
     pub fn layout(&self) -> Result<Layout, LayoutError> {
-        Ok(Layout::new(self.model.variables.clone())?.with_input_ranks(self.input_ranks()))
+        Layout::new(self.model.variables.clone())
     }
 
     /// Splits the model into slices, and assigns each to a shard.

@@ -107,27 +107,9 @@ impl Plan {
         self.format < 18 || self.data.schema.legacy_tables
     }
 
-    /// Whether the held-out rows depend on the letter case of the columns' names, and the initial weights on the order of
-    /// the columns, as they did before format 20.
+    /// Whether the held-out rows depend on the letter case of the columns' names, as they did before format 20.
     pub fn depends_on_header(&self) -> bool {
         self.format < 20 || self.has_legacy_tables()
-    }
-
-    /// The position that each input of a dense model would have if the inputs were sorted by their means. Unlike a name, a
-    /// mean is also the same in a file without a header. The result is empty if the plan has no means.
-    pub(super) fn input_ranks(&self) -> Vec<u64> {
-        let (columns, means) = (self.data.schema.input_columns(), self.data.schema.missing.as_deref());
-        let applies = !self.depends_on_header() && self.model.name != CUSTOM_MODEL;
-        let Some(means) = means.filter(|means| applies && means.len() == columns.len()) else {
-            return Vec::new();
-        };
-        // With shorter names first, numbered columns such as `x9` and `x10` keep their order.
-        let names = Vec::from_iter(columns.iter().map(|name| (name.chars().count(), name.to_lowercase())));
-        let mut sorted = Vec::from_iter(0..columns.len());
-        sorted.sort_by(|&a, &b| means[a].total_cmp(&means[b]).then_with(|| names[a].cmp(&names[b])));
-        let mut ranks = vec![0; sorted.len()];
-        (0..).zip(sorted).for_each(|(rank, input)| ranks[input] = rank);
-        ranks
     }
 
     /// Whether the data is a table or a LIBSVM file, rather than images or the data of a script.

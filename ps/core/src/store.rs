@@ -591,6 +591,6 @@ fn run_update(pass: UpdatePass<'_>, encoder: Option<SliceEncoder<'_>>, thread_po
 
 fn initial_parameters(layout: &Layout, slice: &Slice, seed: u64) -> Vec<f32> {
     let mut values = vec![0.0; slice.len as usize];
-    layout.fill_initial(slice.variable, seed, slice.start, &mut values);
+    layout.variables()[slice.variable.index()].fill_initial(seed, slice.start, &mut values);
     values
 }

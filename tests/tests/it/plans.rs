@@ -2,11 +2,10 @@
 
 use windlass_common::codec::{Codec, Precision};
 use windlass_common::embedding::{DIM_MAX, RowOptimizer, TABLES_MAX};
-use windlass_common::layout::{Initializer, Variable};
 use windlass_common::optimizer::Sgd;
 use windlass_common::plan::{
-    Cadence, FORMAT, KEEP_ALL, Membership, Mode, Model, Plan, RatingSchema, ShareStrategy,
-    StaleGradientPolicy, StalenessScaling, SyncInterval,
+    Cadence, FORMAT, KEEP_ALL, Membership, Mode, Plan, RatingSchema, ShareStrategy, StaleGradientPolicy,
+    StalenessScaling, SyncInterval,
 };
 use windlass_tests::cluster::{fedavg, local_work};
 use windlass_tests::sim::{Config, random_tables};
@@ -37,22 +36,6 @@ fn only_plans_since_format_19_send_tensors_in_their_own_precision() {
     plan.model.precisions = vec![Precision::Bfloat16; plan.model.variables.len()];
     (plan.codecs.push, plan.codecs.pull) = (Codec::Native, Codec::Native);
     assert_eq!(Plan::parse(&plan.to_text()), Ok(plan));
-}
-
-#[test]
-fn only_plans_since_format_20_draw_initial_weights_by_the_means_of_the_columns() {
-    let initial = |format, columns: [&str; 2], means: [f32; 2]| {
-        let mut plan = Plan { format, ..Plan::parse(FORMAT_3).unwrap() };
-        let weight = Variable::new("weight", &[2, 1], Initializer::HeNormal { fan_in: 2 });
-        (plan.model, plan.data.schema.features) =
-            (Model::new("mlp:2-1", vec![weight]), columns.map(String::from).into());
-        plan.data.schema.missing = Some(means.into());
-        plan.layout().unwrap().initial_values(1)
-    };
-    let sorted = initial(20, ["b", "a"], [-1.0, 2.0]);
-    assert_eq!(initial(20, ["a", "b"], [2.0, -1.0]), [sorted[1], sorted[0]]);
-    assert_eq!(initial(20, ["x10", "X9"], [0.5, 0.5]), [sorted[1], sorted[0]]);
-    assert_eq!(initial(19, ["a", "b"], [2.0, -1.0]), sorted);
 }
 
 #[test]
