@@ -7,6 +7,7 @@ mod inputs;
 mod install;
 mod job;
 mod login;
+mod reachability;
 mod sources;
 
 use std::path::PathBuf;
@@ -171,8 +172,15 @@ async fn prepare(
         },
     );
     let listening = try_join_all(setups).await?;
-    let probes = logins.iter_mut().enumerate().map(|(index, login)| probe(login, index, &listening));
-    let reached = try_join_all(probes).await?;
+    let addresses = Vec::from_iter(
+        listening
+            .iter()
+            .map(|host| Vec::from_iter(host.candidates.iter().map(|name| host_and_port(name, host.port)))),
+    );
+    let reached = reachability::find(&addresses, async |asked: Vec<_>| {
+        try_join_all(logins.iter_mut().zip(asked).map(|(login, asked)| probe(login, asked))).await
+    })
+    .await?;
     try_join_all(logins.iter_mut().map(|login| login.ask(Message::Prepare { program: job.program.clone() })))
         .await?;
     let describe = |(index, listening): (usize, Listening)| {
@@ -251,14 +259,11 @@ fn set_aside(login: &Login, paths: Vec<PathBuf>) {
     login.sender.send(Message::SetAside(paths));
 }
 
-/// The addresses of each other host that this one reaches.
-async fn probe(login: &mut Login, own: usize, hosts: &[Listening]) -> Outcome<Vec<Vec<String>>> {
-    let with_ports =
-        |host: &Listening| Vec::from_iter(host.candidates.iter().map(|name| host_and_port(name, host.port)));
-    let mut candidates = Vec::from_iter(hosts.iter().map(with_ports));
-    candidates[own].clear();
-    match login.ask(Message::Probe(candidates)).await? {
-        Message::Reached(reached) if reached.len() == hosts.len() => Ok(reached),
+/// Those of each host's addresses that this host reaches.
+async fn probe(login: &mut Login, addresses: Vec<Vec<String>>) -> Outcome<Vec<Vec<String>>> {
+    let hosts = addresses.len();
+    match login.ask(Message::Probe(addresses)).await? {
+        Message::Reached(reached) if reached.len() == hosts => Ok(reached),
         _ => Err(login.unexpected()),
     }
 }
