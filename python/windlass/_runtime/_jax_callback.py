@@ -13,6 +13,8 @@ from jax.experimental import io_callback
 
 # JAX spends about as long on each argument of a callback as it needs to copy this many elements twice.
 _SMALL_ELEMENTS = 1 << 15
+# From this many elements on, the copies of `io_callback` cost more than two further calls.
+_IN_PLACE_ELEMENTS = 1 << 20
 
 
 @functools.partial(jax.jit, static_argnums=0)
@@ -49,5 +51,37 @@ def call_in_order(function: Callable[..., list[Any]], leaves: list[Any], *others
         return pack(function(*others, unpack([np.asarray(array) for array in packed])), np)
 
     packed = pack(leaves, jnp)
-    results = [jax.ShapeDtypeStruct(array.shape, array.dtype) for array in packed]  # type: ignore[no-untyped-call]
-    return unpack(io_callback(on_host, results, packed, *others, ordered=True))
+    if _can_call_in_place() and sum(leaf.size for leaf in leaves) >= _IN_PLACE_ELEMENTS:
+        return unpack(_call_in_place(on_host, packed, others))
+    return unpack(io_callback(on_host, _shapes_of(packed), packed, *others, ordered=True))
+
+
+def _can_call_in_place() -> bool:
+    """Only the buffers of a CPU are host memory, and older versions of JAX cannot lend them."""
+    return jax.__version_info__ >= (0, 10) and jax.default_backend() == "cpu" and jax.device_count() == 1
+
+
+def _call_in_place(function: Callable[..., list[Any]], arrays: list[Any], others: Any) -> list[Any]:
+    """Like an ordered `io_callback`, but `function` reads JAX's own buffers, and its results replace them."""
+    from jax.experimental.buffer_callback import buffer_callback
+
+    def on_buffers(_: Any, outputs: list[Any], *inputs: Any) -> None:
+        views = jax.tree.map(np.asarray, inputs)
+        results = function(list(views[: len(arrays)]), *views[-1])
+        for output, result in zip(outputs[: len(arrays)], results, strict=True):
+            np.asarray(output)[...] = result
+
+    # A buffer callback has no order of its own, so a flag passes through it between two ordered callbacks.
+    flag = io_callback(lambda: np.bool_(True), _shapes_of([np.bool_(True)])[0], ordered=True)
+    buffers = [*arrays, flag]
+    aliases = {place: place for place in range(len(buffers))}
+    call = buffer_callback(
+        on_buffers, _shapes_of(buffers), has_side_effect=True, input_output_aliases=aliases
+    )
+    *results, flag = call(*buffers, others)
+    io_callback(lambda _: None, None, flag, ordered=True)
+    return list(results)
+
+
+def _shapes_of(arrays: list[Any]) -> list[Any]:
+    return [jax.ShapeDtypeStruct(array.shape, array.dtype) for array in arrays]  # type: ignore[no-untyped-call]

@@ -191,8 +191,8 @@ def average(grads: Any, examples: Any) -> Any:
     floats = {i: jnp.asarray(leaf) for i, leaf in enumerate(leaves) if _is_float(leaf)}
     try:
         means = through_host(_average_on_host, examples, list(floats.values()))
-    except ValueError as error:
-        if "io callback" not in str(error).lower():
+    except (ValueError, NotImplementedError) as error:
+        if "callback" not in str(error).lower():
             raise
         raise refused(
             "windlass.jax.average() cannot be called under jax.vmap or jax.grad",

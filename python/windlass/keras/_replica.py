@@ -64,6 +64,14 @@ class KerasReplica(Replica):
     def dtypes(self) -> dict[str, str]:
         return {name: weight.dtype for name, weight in self._weights.items()}
 
+    def outline(self) -> Named:
+        def like(weight: Any) -> NDArray[Any]:
+            # As in `to_numpy`, the types that NumPy lacks are read as float32.
+            dtype = np.float32 if weight.dtype.startswith(("bfloat", "float8")) else weight.dtype
+            return np.broadcast_to(np.zeros((), dtype), weight.shape)
+
+        return {name: like(self._weights[name]) for name in self.kinds()}
+
     def read(self, names: Collection[str]) -> Named:
         return dict(zip(names, self.values([self._weights[name] for name in names]), strict=True))
 
