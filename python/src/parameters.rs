@@ -157,14 +157,18 @@ impl Client {
     }
 
     /// As `fetch`, into an array that holds the `constants`. Also returns which of them the servers still have.
+    /// With `is_rounded`, a half-precision variable is sent in its own type.
+    #[pyo3(signature = (values, with_state, is_rounded=false))]
     fn fetch_changes<'py>(
         &self,
         py: Python<'py>,
         mut values: PyReadwriteArray1<'_, f32>,
         with_state: bool,
+        is_rounded: bool,
     ) -> PyResult<(Bound<'py, PyArray1<u8>>, Vec<bool>)> {
         let values = values.as_slice_mut()?;
-        let (state, constants) = self.wait(py, |client| client.fetch_changes(values, with_state))?;
+        let (state, constants) =
+            self.wait(py, |client| client.fetch_changes(values, with_state, is_rounded))?;
         Ok((PyArray1::from_vec(py, state), constants))
     }
 

@@ -94,6 +94,27 @@ def test_an_unchanged_ddp_script_pushes_its_own_types_in_async(workspace):
 
 
 @requires("torch")
+def test_the_final_model_reaches_the_workers_in_their_own_type(workspace):
+    source = """
+    import torch, windlass.torch
+    torch.manual_seed(0)
+    model = torch.nn.Linear(1000, 700, bias=False).bfloat16()
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    windlass.torch.join(model, optimizer)
+    model(torch.randn(2, 1000).bfloat16()).sum().backward()
+    optimizer.step()
+    windlass.torch.finish(model)
+    model.weight.detach().float().numpy().tofile(f"weight-{windlass.rank()}")
+    """
+    workspace.train(source, "--workers 2 --mode fedavg --sync-every 1")
+    saved = pytest.importorskip("torch").tensor(workspace.model()["weight"]).bfloat16().float().ravel()
+    for rank in range(2):
+        np.testing.assert_array_equal(np.fromfile(workspace.path / f"weight-{rank}", np.float32), saved)
+    # Each worker receives the initial model, at most one pull after its push, and the final model.
+    assert workspace.summary()["wire_bytes_down"] < 2 * 3.2 * 2 * 700_000
+
+
+@requires("torch")
 def test_a_second_node_joins_with_the_default_codec(workspace):
     finish(*workspace.join(JOINED))
     assert codecs(workspace) == {"native"}

@@ -218,7 +218,7 @@ pub enum Body {
     Uploaded { counts: WorkCounts },
     /// Asks for the shard's parameters, state or both, as soon as the run has started.
     Fetch(super::Fetch),
-    /// The reply to `Fetch`, with the same payload layout as [`Body::Upload`], in f32.
+    /// The reply to `Fetch`, with the same payload layout as [`Body::Upload`], in the codecs of the request.
     Fetched { publication: PublicationId, omitted: Vec<u32>, state_bytes: u64, payload_bytes: u64 },
     /// Requests the embedding rows that the worker needs for this step.
     Lookup { step: Step, request: RowRequest },

@@ -58,6 +58,15 @@ pub struct Fetch {
     pub state: bool,
     /// The slices that are omitted if they are unchanged.
     pub constants: super::Constants,
+    /// Whether each slice is rounded to the precision of its tensor, instead of being sent as f32.
+    pub is_rounded: bool,
+}
+
+impl Fetch {
+    /// The codec of a slice in the reply.
+    pub fn codec_of(&self, part: super::PayloadSlice) -> super::Codec {
+        part.codec(if self.is_rounded { super::Codec::Native } else { super::Codec::F32 })
+    }
 }
 
 /// A tensor of [`ControlRequest::DefineModel`].

@@ -8,12 +8,15 @@ use rkyv::util::AlignedVec;
 use tokio::sync::mpsc;
 use windlass_common::blob::{Blob, BlobBuilder, even_part};
 use windlass_common::ids::ShardId;
-use windlass_common::wire::{self, Body, Chunk, Envelope, Header, PayloadSlice, Reject, STATE_BYTES_MAX};
+use windlass_common::wire::{
+    self, Body, Chunk, Codec, Envelope, Header, PayloadSlice, Reject, STATE_BYTES_MAX,
+};
 use windlass_ps_core::shard::{
     ChunkPayload, Event, Reply, ScriptRequest, ScriptRequestKind, ScriptState, Upload,
 };
+use windlass_ps_core::store::SharedSlice;
 use windlass_ps_core::{LentElements, SessionId};
-use windlass_transport::{Connection, FrameReceiver, FrameSender, Role, bytes_of};
+use windlass_transport::{Connection, FrameError, FrameReceiver, FrameSender, Role, bytes_of};
 
 use super::push_payload::read_elements;
 use crate::connections::error::SessionError;
@@ -29,6 +32,8 @@ use crate::shard::message::PendingReply;
 /// The maximum header size. It fits a chunk with the most members, receivers and segments, and the longest
 /// tag.
 pub(super) const HEADER_BYTES_MAX: usize = 32 << 10;
+/// The number of fetched parameters that are encoded at a time.
+const PIECE_ELEMENTS: usize = 1 << 18;
 /// The maximum number of replies queued for a stream. A window of chunks needs far fewer. The remaining
 /// capacity is for notices that queue up behind a slow transfer.
 pub(super) const QUEUED_REPLIES_MAX: usize = 4096;
@@ -221,7 +226,11 @@ pub(super) async fn write_replies(
             tracing::error!(%error, "could not encode a response");
             return;
         }
-        if let Err(error) = sender.send(&header, payload).await {
+        let sent = match payload {
+            Payload::Whole(parts) => sender.send(&header, parts).await,
+            Payload::Parameters(slices, state) => send_parameters(&mut sender, &header, slices, state).await,
+        };
+        if let Err(error) = sent {
             tracing::debug!(%error, "a session's stream has ended");
             return;
         }
@@ -229,20 +238,52 @@ pub(super) async fn write_replies(
     let _ = sender.finish();
 }
 
+/// The payload of a reply.
+enum Payload {
+    Whole(Vec<Bytes>),
+    /// Slices with their codecs, and a part of the script's state.
+    Parameters(Vec<(SharedSlice, Codec)>, Blob),
+}
+
+/// Encodes the slices piece by piece, so that the fetches of many workers need no copies of the model.
+async fn send_parameters(
+    sender: &mut FrameSender,
+    header: &[u8],
+    slices: Vec<(SharedSlice, Codec)>,
+    state: Blob,
+) -> Result<(), FrameError> {
+    sender.begin(header, []).await?;
+    for (slice, codec) in slices {
+        if codec == Codec::F32 {
+            sender.chunk(bytes_of(slice)).await?;
+            continue;
+        }
+        for piece in slice.chunks(PIECE_ELEMENTS) {
+            let mut encoded = Vec::new();
+            codec.encode_alone(piece, &mut encoded);
+            sender.chunk(encoded.into()).await?;
+        }
+    }
+    sender.chunk(Bytes::from_owner(state)).await?;
+    sender.end()
+}
+
 /// Encodes a reply as a frame without copying its payload. Returns `None` for replies that apply only to
 /// pushes and pulls.
-fn encode_reply(reply: Reply) -> Option<(Body, Vec<Bytes>)> {
-    Some(match reply {
+fn encode_reply(reply: Reply) -> Option<(Body, Payload)> {
+    let (body, parts) = match reply {
         Reply::ChunkResult { result, payload } => {
             (Body::ChunkResult(result), payload.into_iter().map(Bytes::from_owner).collect())
         }
-        Reply::Fetched { publication, slices, state } => {
+        Reply::Fetched { publication, slices, codecs, state } => {
             let omitted =
                 (0..).zip(&slices).filter(|(_, slice)| slice.is_empty()).map(|(at, _)| at).collect();
-            let payload =
-                Vec::from_iter(slices.into_iter().map(bytes_of).chain([Bytes::from_owner(state.part)]));
-            let payload_bytes = payload.iter().map(|bytes| bytes.len() as u64).sum();
-            (Body::Fetched { publication, omitted, state_bytes: state.total, payload_bytes }, payload)
+            let slices =
+                Vec::from_iter(slices.into_iter().zip(codecs).filter(|(slice, _)| !slice.is_empty()));
+            let bytes = slices.iter().map(|(slice, codec)| codec.bytes_max(slice.len() as u64));
+            let payload_bytes = bytes.sum::<u64>() + state.part.len() as u64;
+            let body = Body::Fetched { publication, omitted, state_bytes: state.total, payload_bytes };
+            return Some((body, Payload::Parameters(slices, state.part)));
         }
         Reply::CallFailed { call, reason } => (Body::CallFailed { call, reason }, Vec::new()),
         Reply::Uploaded { counts } => (Body::Uploaded { counts }, Vec::new()),
@@ -251,5 +292,6 @@ fn encode_reply(reply: Reply) -> Option<(Body, Vec<Bytes>)> {
         Reply::Table(_) => (Body::TableSent, Vec::new()),
         Reply::KeepAlive => (Body::Alive, Vec::new()),
         _ => return None,
-    })
+    };
+    Some((body, Payload::Whole(parts)))
 }

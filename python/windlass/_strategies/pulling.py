@@ -82,7 +82,9 @@ class Pulling(Strategy):
 
     def _fetch(self, into: Flat, with_state: bool = False) -> NDArray[np.uint8]:
         """Fetches parameters to load. Afterward, all variables that differ from the replica's are moving."""
-        state, are_constant = self.client.fetch_changes(into, with_state)
+        # The servers may round the parameters if the replica would do so anyway.
+        is_rounded = bool(self._half_dtypes) and self._half_dtypes.items() <= self.replica.dtypes().items()
+        state, are_constant = self.client.fetch_changes(into, with_state, is_rounded)
         self._constants.release_received(are_constant)
         self._constants.release_edited()
         return state

@@ -257,7 +257,7 @@ fn to_shard() -> Vec<Body> {
         Body::NodeSum(NodeSum { chunks: vec![(WORKER, Default::default(), chunk.clone())] }),
         Body::Chunk(Box::new(chunk)),
         Body::Upload { number: 1, omitted: Vec::new(), state_bytes: None, payload_bytes: 24 },
-        Body::Fetch(Fetch { parameters: true, state: true, constants: Default::default() }),
+        Body::Fetch(Fetch { parameters: true, state: true, constants: Default::default(), is_rounded: true }),
         Body::Lookup { step: STEP, request: request.clone() },
         Body::LookupSnapshot { point: 0, request },
         Body::FetchTable { table: TABLE },

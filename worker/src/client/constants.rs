@@ -37,7 +37,8 @@ impl Client {
     }
 
     /// Like [`fetch`](Self::fetch), into a buffer that holds the [`constants`](Self::constants). Also returns
-    /// for each variable whether it is a constant that this fetch has not written to either.
+    /// for each variable whether it is a constant that this fetch has not written to either. With `is_rounded`, a
+    /// half-precision variable is sent in its own type.
     ///
     /// # Errors
     /// See [`fetch`](Self::fetch).
@@ -45,9 +46,10 @@ impl Client {
         &mut self,
         parameters: &mut [f32],
         with_state: bool,
+        is_rounded: bool,
     ) -> Result<(Vec<u8>, Vec<bool>), ClientError> {
         let mut constants = self.constants_by_shard();
-        let state = self.fetch_except(&mut constants, Some(parameters), with_state).await?;
+        let state = self.fetch_except(&mut constants, Some(parameters), with_state, is_rounded).await?;
         Ok((state, self.variables_among(&constants)))
     }
 

@@ -239,7 +239,7 @@ impl Client {
         with_state: bool,
     ) -> Result<Vec<u8>, ClientError> {
         let mut none = vec![Constants::default(); self.slice_map.shards()];
-        self.fetch_except(&mut none, parameters, with_state).await
+        self.fetch_except(&mut none, parameters, with_state, false).await
     }
 
     /// Fetches all but each shard's unchanged constants, and removes the others from `constants`.
@@ -248,6 +248,7 @@ impl Client {
         constants: &mut [Constants],
         mut parameters: Option<&mut [f32]>,
         with_state: bool,
+        is_rounded: bool,
     ) -> Result<Vec<u8>, ClientError> {
         parameters.iter().try_for_each(|parameters| self.check_length(parameters.len()))?;
         let mut rejoins = 0;
@@ -258,6 +259,7 @@ impl Client {
                 constants,
                 parameters.as_deref_mut(),
                 with_state,
+                is_rounded,
             )
             .await
             {

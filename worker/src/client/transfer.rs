@@ -1,9 +1,9 @@
-//! Transfers the exact parameters and a script's state between a worker and the shards.
+//! Transfers all parameters and a script's state between a worker and the shards.
 
 use std::ops::Range;
 use std::time::Duration;
 
-use bytemuck::{cast_slice, cast_slice_mut};
+use bytemuck::cast_slice;
 use futures_util::future::try_join_all;
 use parking_lot::Mutex;
 use windlass_common::blob::even_part;
@@ -11,7 +11,7 @@ use windlass_common::embedding::Tables;
 use windlass_common::ids::ShardId;
 use windlass_common::slice_map::SliceMap;
 use windlass_common::wire::{
-    Body, Constants, Fetch, PayloadSlice, PublicationId, STATE_BYTES_MAX, WorkCounts,
+    Body, Codec, Constants, Fetch, PayloadSlice, PublicationId, STATE_BYTES_MAX, WorkCounts,
 };
 
 use super::control_stream::summarize;
@@ -108,13 +108,12 @@ pub(super) async fn fetch(
     constants: &mut [Constants],
     parameters: Option<&mut [f32]>,
     state: bool,
+    is_rounded: bool,
 ) -> Result<Vec<u8>, ClientError> {
-    let wanted = &Fetch { parameters: parameters.is_some(), state, constants: Constants::default() };
-    let target = &Mutex::new(FetchTarget {
-        parameters: cast_slice_mut(parameters.unwrap_or_default()),
-        state: Vec::new(),
-        constants,
-    });
+    let wanted =
+        &Fetch { parameters: parameters.is_some(), state, constants: Constants::default(), is_rounded };
+    let target =
+        &Mutex::new(FetchTarget { parameters: parameters.unwrap_or_default(), state: Vec::new(), constants });
     let from_shard = |shard: ShardId| async move {
         let mut retries = 0;
         loop {
@@ -139,8 +138,8 @@ pub(super) async fn fetch(
 
 /// The buffers that a fetch writes to.
 struct FetchTarget<'a> {
-    /// The caller's flat `f32` parameter buffer, viewed as bytes. Empty if no parameters are fetched.
-    parameters: &'a mut [u8],
+    /// The caller's flat parameter buffer. Empty if no parameters are fetched.
+    parameters: &'a mut [f32],
     /// The training script's serialized state, assembled from the shards' parts.
     state: Vec<u8>,
     /// Each shard's constants that `parameters` still holds.
@@ -164,16 +163,17 @@ async fn fetch_once(
         }
         other => return Err(ClientError::protocol(shard, summarize(&other))),
     };
-    let mut parts: Vec<(bool, Range<usize>)> = Vec::new();
+    let mut parts: Vec<(Codec, Range<usize>)> = Vec::new();
     for slice in slice_map.shard_slices(shard.index()).iter().filter(|_| wanted.parameters) {
         let constants = &mut target.lock().constants[shard.index()];
         if !(constants.contains(slice.part.slice) && omitted.binary_search(&(slice.index as u32)).is_ok()) {
             constants.remove(slice.part.slice);
-            parts.push((false, 4 * slice.flat.start..4 * slice.flat.end));
+            parts.push((wanted.codec_of(slice.part), slice.flat.clone()));
         }
     }
-    parts.push((true, even_part(total, route.shards(), shard.0)));
-    if parts.iter().map(|(_, range)| range.len() as u64).sum::<u64>() != found {
+    let own_state = even_part(total, route.shards(), shard.0);
+    let bytes = parts.iter().map(|(codec, range)| codec.bytes_max(range.len() as u64));
+    if bytes.sum::<u64>() + own_state.len() as u64 != found {
         return Err(ClientError::protocol(shard, "the fetched parameters have the wrong length"));
     }
     if let FetchTarget { state, .. } = &mut *target.lock()
@@ -184,15 +184,20 @@ async fn fetch_once(
         *state = vec![0; total as usize];
     }
     let mut buffer = vec![0; PIECE_BYTES.min(found as usize)];
-    for (is_state, range) in parts {
-        for start in range.clone().step_by(PIECE_BYTES) {
-            let piece = &mut buffer[..PIECE_BYTES.min(range.end - start)];
+    for (codec, range) in parts {
+        for start in range.clone().step_by(PIECE_BYTES / 4) {
+            let elements = (PIECE_BYTES / 4).min(range.end - start);
+            let piece = &mut buffer[..codec.bytes_max(elements as u64) as usize];
             replies.payload(piece).await?;
-            let FetchTarget { parameters, state, .. } = &mut *target.lock();
-            let into: &mut [u8] = if is_state { state } else { parameters };
-            into[start..start + piece.len()].copy_from_slice(piece);
+            codec.decode_part(piece, elements, 0, &mut target.lock().parameters[start..start + elements]);
             route.record_progress();
         }
+    }
+    for start in own_state.clone().step_by(PIECE_BYTES) {
+        let piece = &mut buffer[..PIECE_BYTES.min(own_state.end - start)];
+        replies.payload(piece).await?;
+        target.lock().state[start..start + piece.len()].copy_from_slice(piece);
+        route.record_progress();
     }
     Ok((publication, total as usize))
 }

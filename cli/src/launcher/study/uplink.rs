@@ -133,7 +133,7 @@ impl Uplink {
             return Ok(());
         }
         // A pull may be compressed.
-        client.fetch_changes(&mut parameters, false).await?;
+        client.fetch_changes(&mut parameters, false, false).await?;
         self.validation = None;
         self.install(None, &parameters, &state).await;
         self.wait_until(|_| false).await;

@@ -2,6 +2,7 @@
 //! replies (`Reply`).
 
 use windlass_common::blob::Blob;
+use windlass_common::codec::Codec;
 use windlass_common::embedding::Tables;
 use windlass_common::ids::{
     ClientId, Examples, Incarnation, Lineage, MembershipVersion, RunId, Sequence, Step, TableId, Version,
@@ -290,6 +291,8 @@ pub enum Reply {
         publication: PublicationId,
         /// The shard's parameters. A slice is empty if it matches a constant of the request.
         slices: Vec<SharedSlice>,
+        /// The codec in which each slice is to be sent.
+        codecs: Vec<Codec>,
         /// The shard's part of the script's state.
         state: ScriptState,
     },

@@ -194,7 +194,8 @@ impl<B: PushedGradient> Shard<B> {
                 }
             }
             let state = if wanted.state { state.clone() } else { ScriptState::default() };
-            out.push(Effect::Reply { session, reply: Reply::Fetched { publication, slices, state } });
+            let codecs = self.shape.parts.iter().map(|&part| wanted.codec_of(part)).collect();
+            out.push(Effect::Reply { session, reply: Reply::Fetched { publication, slices, codecs, state } });
         }
     }
 }
@@ -230,7 +231,12 @@ mod tests {
             );
         }
         let constants = Constants::of([(0, &[1.0][..]), (1, &[2.0][..])].into_iter());
-        shard.handle_fetch(session, worker, Fetch { parameters: true, state: false, constants }, out);
+        shard.handle_fetch(
+            session,
+            worker,
+            Fetch { parameters: true, state: false, constants, is_rounded: false },
+            out,
+        );
         let Some(Effect::Reply { reply: Reply::Fetched { slices, .. }, .. }) = out.pop() else {
             panic!("the fetch was not answered")
         };

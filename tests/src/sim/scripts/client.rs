@@ -421,6 +421,7 @@ impl<'a> Client<'a> {
                     parameters: true,
                     state: true,
                     constants: Default::default(),
+                    is_rounded: false,
                 })
             })
             .await

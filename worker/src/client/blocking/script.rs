@@ -96,8 +96,9 @@ impl BlockingClient {
         &mut self,
         parameters: &mut [f32],
         with_state: bool,
+        is_rounded: bool,
     ) -> Result<(Vec<u8>, Vec<bool>), ClientError> {
-        self.drive_until_interrupted(|client| client.fetch_changes(parameters, with_state))
+        self.drive_until_interrupted(|client| client.fetch_changes(parameters, with_state, is_rounded))
     }
 
     /// Calls [`Client::declare_constants`](crate::client::Client::declare_constants) on the underlying client.
