@@ -4,9 +4,16 @@ import time
 
 import numpy as np
 import pytest
+from workspace import requires
 
-jax = pytest.importorskip("jax")
-pytestmark = [pytest.mark.ci, pytest.mark.parametrize("size", [10, 1 << 20])]
+pytestmark = [pytest.mark.ci, requires("jax"), pytest.mark.parametrize("size", [10, 1 << 20])]
+
+
+@pytest.fixture
+def jax():
+    import jax
+
+    return jax
 
 
 @pytest.fixture
@@ -16,7 +23,7 @@ def call():
     return call_in_order
 
 
-def test_results_have_the_types_of_the_leaves_which_stay_unchanged(call, size):
+def test_results_have_the_types_of_the_leaves_which_stay_unchanged(jax, call, size):
     shapes = {"bfloat16": (size,), "float32": (2, size // 2), "float16": (), "complex64": (3,)}
     leaves = [jax.numpy.full(shape, 3, dtype) for dtype, shape in shapes.items()]
 
@@ -32,7 +39,7 @@ def test_results_have_the_types_of_the_leaves_which_stay_unchanged(call, size):
             assert (result == 9).all() and (leaf == 3).all()
 
 
-def test_independent_calls_run_in_order_and_the_barrier_waits_for_them(call, size):
+def test_independent_calls_run_in_order_and_the_barrier_waits_for_them(jax, call, size):
     seen = []
 
     def record(number, arrays):
@@ -54,7 +61,7 @@ def test_independent_calls_run_in_order_and_the_barrier_waits_for_them(call, siz
 
 
 @pytest.mark.parametrize("transform", ["grad", "vmap"])
-def test_transformations_raise_the_errors_that_average_explains(call, size, transform):
+def test_transformations_raise_the_errors_that_average_explains(jax, call, size, transform):
     transformed = getattr(jax, transform)(lambda x: call(list, [x])[0].sum())
     with pytest.raises((ValueError, NotImplementedError), match="callback"):
         transformed(jax.numpy.ones((1, size)))
