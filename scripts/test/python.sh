@@ -99,5 +99,5 @@ upgrade_from() {
 upgrade_tests() {
     local release
     needs "upgrade: all releases" "$programs_step" || return 0
-    for release in 6527de78 f2d4cbfb 50f06f93; do step "upgrade: from $release" upgrade_from "$release"; done
+    for release in 6527de78 f2d4cbfb 50f06f93 957244ff; do step "upgrade: from $release" upgrade_from "$release"; done
 }

@@ -48,7 +48,8 @@ def resume(run_dir, *arguments):
     summary, events = json.loads((run_dir / "summary.json").read_text()), read_events(run_dir)
 
     assert summary["completed"]
-    assert old_summary.keys() - summary.keys() == set()
+    # Only the first launch of a run has a startup time.
+    assert old_summary.keys() - summary.keys() <= {"startup_s"}
     assert events[: len(old_events)] == old_events
     new_events = events[len(old_events) :]
     assert [event["checkpoint"] for event in new_events if event["event"] == "restored"] == [latest]
@@ -220,3 +221,52 @@ def test_finished_comparison_is_reported_with_the_same_results(tmp_path):
 @pytest.mark.slow
 def test_run_on_parquet_resumes_to_the_same_predictions(tmp_path):
     run(["bash", RELEASED / "50f06f93/runs/check.sh"], tmp_path)
+
+
+@pytest.fixture
+def runs(tmp_path):
+    """A writable copy of the runs of 0.3.0."""
+    return shutil.copytree(RELEASED / "957244ff/runs", tmp_path / "runs")
+
+
+@needs("torch", "safetensors")
+@pytest.mark.parametrize(
+    ("name", "script", "steps"),
+    [
+        # The rounds of DiLoCo span the ends of epochs, and count the step of each optimizer.
+        ("diloco-plain", "plain.py", 13),
+        ("diloco-two-optimizers", "two_optimizers.py", 34),
+        ("fedavg-bfloat16", "half.py", 5),
+    ],
+)
+@pytest.mark.ci
+def test_script_with_local_steps_resumes_to_the_same_model(runs, name, script, steps):
+    summary, _ = resume(runs / name, "--", torch_python(), script)
+    assert summary["steps"] == steps
+    assert_same_model(runs / name)
+
+
+@needs("torch")
+@pytest.mark.parametrize("name", ["async-local-steps", "async-balance"])
+@pytest.mark.ci
+def test_async_script_resumes_and_learns(runs, name):
+    output = run(["windlass", "train", "--resume", name, "--", torch_python(), "plain.py"], runs)
+    restored = [event["checkpoint"] for event in read_events(runs / name) if event["event"] == "restored"]
+    assert restored[-1] == 3
+    assert json.loads((runs / name / "summary.json").read_text())["examples"] == 1600
+    assert float(re.search(r"accuracy (\S+)", output)[1]) > 0.9
+
+
+def test_run_with_dates_and_hashed_test_rows_resumes_to_the_same_predictions(runs):
+    resume(runs / "table")
+    found = run(["windlass", "predict", "table", "--data", "points.csv"], runs).splitlines()
+    found, expected = (
+        np.loadtxt(lines, delimiter=",", skiprows=1) for lines in (found, runs / "table.predictions.csv")
+    )
+    np.testing.assert_allclose(found, expected, rtol=0, atol=2e-4)
+
+
+def test_comparison_gains_a_mode_and_reuses_its_finished_run(runs):
+    flags = "--data points.csv --drop-column Day --model mlp:2-2 --epochs 1 --batch-size 25".split()
+    (finished,) = (runs / "comparison/runs").iterdir()
+    assert complete_comparison(runs / "comparison", *flags)[0] == finished.name

@@ -15,6 +15,7 @@ fn files(name: &str) -> Vec<PathBuf> {
         .into_iter()
         .chain(["f2d4cbfb/runs", "f2d4cbfb/federated", "f2d4cbfb/scripts"])
         .chain(["50f06f93/runs", "50f06f93/scripts", "50f06f93/tables"])
+        .chain(["957244ff/runs"])
         .flat_map(|d| fs::read_dir(root.join(d)).unwrap());
     let files: Vec<_> = runs.map(|run| run.unwrap().path().join(name)).filter(|file| file.exists()).collect();
     assert!(!files.is_empty(), "no release has a file {name}");
