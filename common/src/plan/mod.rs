@@ -76,7 +76,7 @@ use crate::schedule::Schedule;
 use crate::text::is_default;
 
 /// The current version of the plan's file format.
-pub const FORMAT: u32 = 20;
+pub const FORMAT: u32 = 21;
 /// The oldest plan format that can be read.
 ///
 /// A plan is never upgraded. A plan without a schema does not gain one, and its data is read in the same way

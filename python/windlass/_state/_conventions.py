@@ -17,6 +17,8 @@ class Conventions:
     retains_compiled_prefix: bool = False
     # The plan does not store its strategy, which a stricter rule for the servers' optimizers has chosen.
     has_fewer_server_optimizers: bool = False
+    # A round of `--sync-every` does not end with an epoch, and the step of each optimizer counts.
+    counts_rounds_by_steps_alone: bool = False
 
 
 # Those of this process's run, once it has connected to the launcher.

@@ -107,6 +107,7 @@ struct Conventions {
     trains_integers: bool,
     retains_compiled_prefix: bool,
     has_fewer_server_optimizers: bool,
+    counts_rounds_by_steps_alone: bool,
 }
 
 impl Conventions {
@@ -116,6 +117,7 @@ impl Conventions {
         trains_integers: true,
         retains_compiled_prefix: true,
         has_fewer_server_optimizers: true,
+        counts_rounds_by_steps_alone: true,
     };
 }
 
@@ -131,7 +133,10 @@ impl Hello {
             || options.node.is_some() && plan.is_federation() && plan.clients.partition == Partition::Own;
         let (conventions, averaging_obstacle) = match plan.format {
             ..4 => (Conventions::BEFORE_FORMAT_4, Some("the strategy that it began with")),
-            _ => (Conventions::default(), plan.averaging_obstacle()),
+            format => (
+                Conventions { counts_rounds_by_steps_alone: format < 21, ..Conventions::default() },
+                plan.averaging_obstacle(),
+            ),
         };
         let hello = Self {
             rank: 0,
@@ -286,6 +291,15 @@ mod tests {
             ("--checkpoint-every never", "keeps_checkpoints", json!(false)),
         ] {
             assert_eq!(hello(flags)[field], value, "{flags}");
+        }
+    }
+
+    #[test]
+    fn plans_before_format_21_count_rounds_by_steps_alone() {
+        for (format, expected) in [(3, true), (20, true), (21, false)] {
+            let plan = Plan { format, ..script_plan("--sync-every 5", "updates") };
+            let hello = Hello::new(&plan, Path::new("run"), &ScriptOptions::default());
+            assert_eq!(hello.conventions.counts_rounds_by_steps_alone, expected, "{format}");
         }
     }
 
