@@ -244,3 +244,21 @@ def test_state_on_several_devices_is_restored_with_its_sharding(workspace, mode)
     assert trial.restart_step(rank=1) > 0
     if mode == "sync":
         assert all((array == 12).all() for array in trial.result().values())
+
+
+def test_gradients_are_averaged_if_jax_platforms_omits_the_cpu(workspace):
+    source = """
+    import jax, jax.extend, jax.numpy as jnp
+    from jax._src import xla_bridge
+    # This platform stands for "cuda", which the script has used before it imports Windlass.
+    client = xla_bridge.make_cpu_client()
+    jax.extend.backend.register_backend_factory("accelerator", lambda: client)
+    params = jnp.zeros(4)
+    import windlass.jax
+    share = windlass.jax.join(params)
+    step = jax.jit(lambda w, gradient: w + windlass.jax.average(w * 0 + gradient, examples=1))
+    print("result", share.finish(share(step(share.params, 2.0 * windlass.rank()), examples=1)))
+    """
+    script, env = workspace.write(source), {"JAX_PLATFORMS": "accelerator"}
+    done = workspace.run("windlass", "train", "--workers", 2, "--", *script, env=env)
+    assert "result [1. 1. 1. 1.]" in done.stdout

@@ -1,6 +1,8 @@
 """Passes arrays through a Python function from within a JAX computation, for the JAX and Keras adapters."""
 
+import contextlib
 import functools
+import importlib
 import itertools
 import math
 from collections.abc import Callable
@@ -10,6 +12,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax.experimental import io_callback
+
+from .._errors import refused
 
 # JAX spends about as long on each argument of a callback as it needs to copy this many elements twice.
 _SMALL_ELEMENTS = 1 << 15
@@ -24,6 +28,7 @@ def call_in_order(function: Callable[..., list[Any]], leaves: list[Any], *others
     JAX copies the results before the next call, and compiles again for each new function. Small leaves of one
     type cross together as one array.
     """
+    _add_cpu_backend()
     places: dict[Any, list[int]] = {}
     for place, leaf in enumerate(leaves):
         # Leaves with different shardings cannot always be concatenated.
@@ -54,6 +59,25 @@ def call_in_order(function: Callable[..., list[Any]], leaves: list[Any], *others
     if _can_call_in_place() and sum(leaf.size for leaf in leaves) >= _IN_PLACE_ELEMENTS:
         return unpack(_call_in_place(on_host, packed, others))
     return unpack(io_callback(on_host, _shapes_of(packed), packed, *others, ordered=True))
+
+
+def _add_cpu_backend() -> None:
+    """A callback gets its arguments on the CPU, which `JAX_PLATFORMS=cuda` omits.
+
+    The script may have computed already, and JAX has no public way to add a backend after that.
+    """
+    with contextlib.suppress(RuntimeError):
+        jax.local_devices(backend="cpu")
+        return
+    try:
+        bridge = vars(importlib.import_module("jax._src.xla_bridge"))
+        bridge["_backends"]["cpu"] = bridge["_init_backend"]("cpu")
+        jax.local_devices(backend="cpu")
+    except Exception as error:
+        raise refused(
+            "averaging gradients requires JAX's CPU backend",
+            hint="add `cpu` to JAX_PLATFORMS, as in JAX_PLATFORMS=cuda,cpu",
+        ) from error
 
 
 def _can_call_in_place() -> bool:
