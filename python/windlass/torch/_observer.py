@@ -8,7 +8,7 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
 from .._session import Driver, session
-from . import _patches, _registry, _scaled_steps
+from . import _graphs, _patches, _registry, _scaled_steps
 from ._exchange._events import TrainingEvents
 from ._steps import Closure, observe_optimizers
 
@@ -37,6 +37,13 @@ class TorchDriver(Driver):
     def after_step(self, optimizer: Optimizer) -> None:
         """Called after any optimizer has stepped."""
 
+    def capture_backward(self, run_backward: Callable[[], None]) -> None:
+        """Called instead of `backward` while a CUDA graph is being captured."""
+        run_backward()
+
+    def check_captured_step(self, optimizer: Optimizer) -> None:
+        """Called instead of `before_step` and `after_step` while a CUDA graph is being captured."""
+
     def partitioned_length(self, loader: DataLoader[Any]) -> int | None:
         """Returns the result of `len(loader)`, if that is not the loader's whole length."""
 
@@ -62,12 +69,18 @@ def install() -> None:
 
 
 def _before_step(optimizer: Optimizer, closure: Closure | None) -> Closure | None:
+    if _graphs.is_capturing():
+        driver().check_captured_step(optimizer)
+        _graphs.record_step(optimizer)
+        return None
     closure = driver().before_step(optimizer, closure)
     _scaled_steps.begin(optimizer)
     return closure
 
 
 def _after_step(optimizer: Optimizer) -> None:
+    if _graphs.is_capturing():
+        return
     _scaled_steps.end(optimizer)
     driver().after_step(optimizer)
 
@@ -78,7 +91,10 @@ def _backward(backward: Callable[..., None], tensors: Any, *args: Any, **kwargs:
         return backward(tensors, *args, **kwargs)
     active.is_in_backward = True
     try:
-        active.backward(lambda: backward(tensors, *args, **kwargs), tensors)
+        if _graphs.is_capturing():
+            active.capture_backward(lambda: backward(tensors, *args, **kwargs))
+        else:
+            active.backward(lambda: backward(tensors, *args, **kwargs), tensors)
     finally:
         active.is_in_backward = False
 

@@ -16,7 +16,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import BatchSampler, DataLoader
 
 from .._runtime._replace import replaced
-from . import _compat
+from . import _compat, _graphs
 
 Function = Callable[..., Any]
 
@@ -118,4 +118,10 @@ def replaced_step(
     optimizer: Optimizer, step: Callable[[Any], Any]
 ) -> contextlib.AbstractContextManager[None]:
     """Within the block, one optimizer calls `step(closure)` instead of stepping."""
-    return replaced(optimizer, **_compat.step_attributes(optimizer, step))
+
+    def checked_step(closure: Any) -> Any:
+        if _graphs.is_capturing():
+            raise _graphs.lost_replays("optimizer.step()")
+        return step(closure)
+
+    return replaced(optimizer, **_compat.step_attributes(optimizer, checked_step))

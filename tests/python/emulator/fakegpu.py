@@ -180,7 +180,17 @@ def _install_cuda(torch):
         _cuda_memoryStats=native._accelerator_getDeviceStats,
         _cuda_resetPeakMemoryStats=native._accelerator_resetPeakStats,
     )
-    cuda.graphs._cuda_isCurrentStreamCapturing = lambda: False
+    captures = []
+
+    @contextlib.contextmanager
+    def capture(graph, *_, **__):
+        captures.append(graph)
+        try:
+            yield
+        finally:
+            captures.pop()
+
+    cuda.graphs._cuda_isCurrentStreamCapturing = lambda: bool(captures)
     cuda._queued_calls.clear()
     vars(cuda).update(
         _cudart=types.SimpleNamespace(cudaMemGetInfo=lambda _: (_MEMORY, _MEMORY)),
@@ -190,6 +200,8 @@ def _install_cuda(torch):
         _get_device_properties=lambda _: properties,
         Stream=Stream,
         Event=Event,
+        CUDAGraph=object,
+        graph=capture,
         current_stream=lambda device=None: accelerator.current_stream(index_of(device)),
         default_stream=lambda device=None: Stream(stream_id=0, device_index=index_of(device), device_type=1),
         set_stream=lambda stream: accelerator.set_stream(stream),

@@ -12,6 +12,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from ..._windlass import Group, Residuals
+from .. import _graphs
 from .._model._replica import dtype_name
 from .._transfer import Handover, download, empty_on_host
 from ._checkpoints import is_saving_thread
@@ -87,6 +88,8 @@ class ProcessGroup(dist.ProcessGroup):
         self._timeout = timeout.total_seconds()
 
     def _start(self, jobs: Sequence[Job], outputs: list[Tensor], inputs: list[Tensor], opts: Any) -> Work:
+        if _graphs.is_capturing():
+            raise _graphs.lost_replays(jobs[0][0] if jobs else "a collective call")
         # The inputs are downloaded only in their turn, because an earlier call may still write to them.
         link, handover = self._link, Handover(outputs + inputs)
 
@@ -265,6 +268,8 @@ class ProcessGroup(dist.ProcessGroup):
     def _route(self, source: int, destination: int) -> Route:
         if source == destination:
             raise ValueError(f"rank {source} cannot send a message to itself")
+        if _graphs.is_capturing():
+            raise _graphs.lost_replays("a send or a recv")
         self._link.isolation.has_exchanged = True
         if (source, destination) not in self._routes:
             self._routes[source, destination] = Route(self._link, self._route_name, source, destination)

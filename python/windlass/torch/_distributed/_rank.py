@@ -6,10 +6,12 @@ import contextlib
 import math
 import os
 import sys
+from collections.abc import Callable
 from datetime import timedelta
 from typing import NoReturn
 
 import numpy as np
+from torch.optim import Optimizer
 
 from ..._errors import refused
 from ..._runtime import _agreement, _exit
@@ -20,7 +22,7 @@ from ..._state._replica import Replica
 from ..._strategies.base import STATE_DICT_FILE
 from ..._strategies.milestones import Validation
 from ..._windlass import WindlassError
-from .. import _compat
+from .. import _compat, _graphs
 from .._observer import TorchDriver
 from ._link import Link
 
@@ -36,6 +38,7 @@ class Rank(TorchDriver, abc.ABC):
 
     def __init__(self, link: Launcher, timeout: timedelta, share: str) -> None:
         _compat.warn_if_untested()
+        _graphs.check_joining()
         seconds = timeout.total_seconds()
         client = link.join(
             [("placeholder", (_PLACEHOLDER_SIZE,))],
@@ -52,6 +55,12 @@ class Rank(TorchDriver, abc.ABC):
             f"windlass.{function}() cannot be used in a script that has opened a process group",
             hint="remove the call; such a script combines, averages and resumes with torch.distributed",
         )
+
+    def capture_backward(self, run_backward: Callable[[], None]) -> None:
+        raise _graphs.lost_replays("backward() in a script that has opened a process group")
+
+    def check_captured_step(self, optimizer: Optimizer) -> None:
+        _graphs.check_step_of_module(optimizer)
 
     def log(self, metrics: dict[str, float]) -> None:
         restarting(self.link.client, self.link.launcher).log(metrics)

@@ -7,7 +7,9 @@ from torch import nn
 from torch.optim import Optimizer
 
 from ..._runtime._launcher import launcher
+from .. import _graphs
 from .._data._loader import PartitionedLoader
+from .._exchange._early import gradient_state, has_changed
 from .._exchange._events import TrainingEvents
 from .._exchange._prefetch import Prefetch
 from .._exchange._training import Training
@@ -31,6 +33,7 @@ class Joined(TorchDriver):
     def begin(self, request: Request) -> PartitionedLoader | None:
         """Begins a training, and returns its loader."""
         check(request)
+        _graphs.check_joining(p for model in request.models for p in model.parameters())
         loader: PartitionedLoader | None
         if is_island():
             self._training, loader = _island.begin(request)
@@ -62,6 +65,21 @@ class Joined(TorchDriver):
         training.backward(run_backward, roots, loss_of(roots))
         if isinstance(training, Training):
             training.manual_update_check.on_backward()
+
+    def capture_backward(self, run_backward: Callable[[], None]) -> None:
+        """With local gradients, a step after a replay is like one on gradients that are set by hand."""
+        self.join_if_ready()
+        training = self.training
+        parameters = [*training.replica.parameters().values()] if training and training.averages else []
+        before = list(map(gradient_state, parameters))
+        run_backward()
+        if any(map(has_changed, parameters, before)):
+            raise _graphs.lost_replays("a backward() that has to average the gradients")
+
+    def check_captured_step(self, optimizer: Optimizer) -> None:
+        self.join_if_ready()
+        if self.training is not None and self.training.trains(optimizer):
+            raise _graphs.lost_replays("optimizer.step()")
 
     def load_state_dict(self, load: Callable[[], Any], module: nn.Module) -> Any:
         result, training = load(), self.training
