@@ -111,6 +111,8 @@ def _install(link: Launcher | None) -> None:
             and not link.has_joined
         ):
             _torchrun.run_again("it got a partitioned len(loader) before it opened its process group")
+        if link is not None:
+            _torchrun.note_repeated_local_rank(link)
 
     if link is not None and torch.distributed.is_available():
         from .torch import _distributed

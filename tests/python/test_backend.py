@@ -57,7 +57,7 @@ def test_the_variables_are_those_of_torchrun(workspace):
     script = ranks.write(workspace, "dist.init_process_group('gloo'); record(**os.environ); dist.barrier()")
     ranks.torchrun(workspace, 2, script)
     expected = ranks.records(workspace)
-    ranks.start(workspace, "--workers 2", script).finish()
+    ranks.start(workspace, "--workers 2", script, env={"CUDA_VISIBLE_DEVICES": ""}).finish()
     same = "RANK LOCAL_RANK GROUP_RANK ROLE_RANK WORLD_SIZE LOCAL_WORLD_SIZE GROUP_WORLD_SIZE ROLE_WORLD_SIZE"
     present = "MASTER_ADDR MASTER_PORT TORCHELASTIC_MAX_RESTARTS TORCHELASTIC_RUN_ID"
     for ours, theirs in zip(ranks.records(workspace), expected, strict=True):

@@ -78,7 +78,7 @@ impl PreparedRun {
         let mut outcome = supervisor.into_outcome();
         let measured = LauncherSummary {
             stolen_cpu_share,
-            machine: (options.node.is_none() && hosts.is_empty()).then(|| Hardware::here().machine),
+            machine: (options.node.is_none() && hosts.is_empty()).then(Hardware::machine_here),
             hosts: hosts
                 .iter()
                 .map(|&(name, hardware)| (name.to_owned(), hardware.machine.clone()))

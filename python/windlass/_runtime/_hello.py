@@ -68,6 +68,9 @@ class Hello:
     name: str
     # The node's GPUs, if this worker sees only some of them.
     all_gpus: str | None
+    # The number of GPUs that a script with a process group sees, and the ordinal of this worker's own.
+    gpu_count: int
+    gpu_ordinal: int
     # Whether the run may start from the parameters of this process.
     sends_parameters: bool
     # Whether this process is a site of a study.

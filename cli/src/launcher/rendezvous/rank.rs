@@ -14,6 +14,7 @@ struct Scheduler {
 }
 
 const OWN_LOCAL: (&str, &str) = ("WINDLASS_LOCAL_RANK", "WINDLASS_LOCAL_SIZE");
+const PMI_RANK: &str = "PMI_RANK";
 const SLURM_RANK: &str = "SLURM_PROCID";
 
 /// The innermost comes first. Within a Slurm job, `mpirun` starts its processes through one Slurm task per node,
@@ -27,7 +28,7 @@ const SCHEDULERS: [Scheduler; 5] = [
         local: ("OMPI_COMM_WORLD_LOCAL_RANK", "OMPI_COMM_WORLD_LOCAL_SIZE"),
     },
     Scheduler {
-        rank: "PMI_RANK",
+        rank: PMI_RANK,
         sizes: &["PMI_SIZE"],
         launch_id: &[],
         local: ("MPI_LOCALRANKID", "MPI_LOCALNRANKS"),
@@ -61,13 +62,13 @@ pub(crate) struct LocalRank {
     pub(crate) count: u32,
     /// The cores that the scheduler has allotted to each.
     pub(crate) cores: Option<u32>,
-    /// Whether the scheduler has already given each its own GPUs.
-    pub(crate) has_own_gpus: bool,
+    /// The number of GPUs that they have together, if the scheduler may show only some of those to each.
+    pub(crate) bound_gpus: Option<u32>,
 }
 
 impl LocalRank {
     pub(crate) fn new(index: u32, count: u32) -> Self {
-        Self { index, count: count.max(1), cores: None, has_own_gpus: false }
+        Self { index, count: count.max(1), cores: None, bound_gpus: None }
     }
 }
 
@@ -91,7 +92,17 @@ impl Rank {
                 |_| Failure::usage(format!("{name} is {text:?}, but must be a non-negative integer"));
             text.trim().parse().map(Some).map_err(invalid)
         };
-        let Some(scheduler) = SCHEDULERS.iter().find(|scheduler| variable(scheduler.rank).is_some()) else {
+        // Slurm's plugins pmi2 and cray_shasta repeat the task's place, as does a wrapper that sets WINDLASS_RANK.
+        let is_slurm_task = |scheduler: &Scheduler| {
+            variable(scheduler.local.0).is_none()
+                && variable(scheduler.rank) == variable(SLURM_RANK)
+                && variable(scheduler.sizes[0])
+                    .is_none_or(|size| Some(size) == variable("SLURM_STEP_NUM_TASKS"))
+        };
+        let has_started = |scheduler: &&Scheduler| {
+            variable(scheduler.rank).is_some() && !(scheduler.rank == PMI_RANK && is_slurm_task(scheduler))
+        };
+        let Some(scheduler) = SCHEDULERS.iter().find(has_started) else {
             return Err(Failure::usage("this process has no rank").with_hint(
                 "start `windlass join` with srun, mpirun or a Kubernetes Indexed Job, or set WINDLASS_RANK to 0, 1, ... \
                  on each node and pass `--workers N`; on a single machine, use `windlass train`",
@@ -125,6 +136,7 @@ impl Rank {
         let launch_id = (variable("SLURM_HET_SIZE").is_none() && !parts.is_empty()).then(|| parts.join("."));
         let local = match scheduler.local {
             SLURM_LOCAL => slurm_local_rank(variable),
+            _ if is_slurm_task(scheduler) => slurm_local_rank(variable),
             (index, count) => {
                 number(index)?.zip(number(count)?).map(|(index, count)| LocalRank::new(index, count))
             }
@@ -137,13 +149,37 @@ fn slurm_local_rank(variable: impl Fn(&str) -> Option<String>) -> Option<LocalRa
     let number = |name: &str| variable(name)?.parse::<u32>().ok();
     let count = tasks_on_node(&variable(SLURM_LOCAL.1)?, number("SLURM_NODEID").unwrap_or(0))?;
     let local = LocalRank::new(number(SLURM_LOCAL.0)?, count);
-    let binds_gpus = |name: &str| variable(name).is_some_and(|resources| resources.contains("gpu"));
+    let per_task =
+        variable("SLURM_GPUS_PER_TASK").map(|list| list.split(',').map(requested).sum()).or_else(|| {
+            variable("SLURM_TRES_PER_TASK")?
+                .split(',')
+                .filter(|it| names_gpus(it))
+                .map(requested)
+                .reduce(u32::saturating_add)
+        });
+    let binding = variable("SLURM_GPU_BIND")
+        .or_else(|| variable("SLURM_TRES_BIND").filter(|binding| names_gpus(binding)))
+        .or_else(|| variable("SLURM_NTASKS_PER_GPU"));
     Some(LocalRank {
         cores: number("SLURM_CPUS_PER_TASK")
             .or(number("SLURM_CPUS_ON_NODE").map(|cores| cores / local.count)),
-        has_own_gpus: variable("SLURM_GPUS_PER_TASK").is_some() || binds_gpus("SLURM_TRES_PER_TASK"),
+        bound_gpus: match (per_task, binding) {
+            (_, Some(binding)) if binding.ends_with("none") => None,
+            (Some(each), _) => Some(local.count.saturating_mul(each)),
+            (None, binding) => binding.and_then(|_| number("SLURM_GPUS_ON_NODE")),
+        },
         ..local
     })
+}
+
+/// Whether one of Slurm's resources is a GPU, as in `gres/gpu=2` or `gres:gpu:a100:2`.
+fn names_gpus(resource: &str) -> bool {
+    resource.split(['/', ':', '=', '+']).any(|word| word == "gpu")
+}
+
+/// The number at the end of a request such as `a100:2`.
+fn requested(resource: &str) -> u32 {
+    resource.rsplit([':', '=']).next().and_then(|count| count.parse().ok()).unwrap_or(1)
 }
 
 /// Looks up a node in Slurm's list of task counts, where `2(x3),1` stands for 2, 2, 2, 1.
@@ -228,11 +264,43 @@ mod tests {
         let slurm = "SLURM_PROCID=5 SLURM_LOCALID=1 SLURM_NODEID=2 SLURM_STEP_TASKS_PER_NODE=3,2(x2),1 SLURM_CPUS_ON_NODE=8";
         assert_eq!(local(slurm), Some(LocalRank { cores: Some(4), ..second_of_two }));
         let allotted = local(&format!("{slurm} SLURM_CPUS_PER_TASK=3 SLURM_GPUS_PER_TASK=2"));
-        assert_eq!(allotted, Some(LocalRank { cores: Some(3), has_own_gpus: true, ..second_of_two }));
+        assert_eq!(allotted, Some(LocalRank { cores: Some(3), bound_gpus: Some(4), ..second_of_two }));
         assert_eq!(
             [0, 1, 2, 3, 4].map(|node| tasks_on_node("3,2(x2),1", node)),
             [Some(3), Some(2), Some(2), Some(1), None]
         );
+    }
+
+    const SLURM_TASK: &str = "SLURM_JOB_ID=7 SLURM_STEP_ID=0 SLURM_PROCID=3 SLURM_STEP_NUM_TASKS=4 SLURM_LOCALID=1 \
+                              SLURM_NODEID=1 SLURM_STEP_TASKS_PER_NODE=2(x2)";
+
+    #[test]
+    fn variables_that_repeat_a_slurm_task_s_rank_do_not_hide_its_node() {
+        let find = |more: &str| find(&format!("{SLURM_TASK} {more}"), None, None).unwrap();
+        assert_eq!(find("PMI_RANK=3 PMI_SIZE=4"), find(""));
+        assert_eq!(find("WINDLASS_RANK=3 WINDLASS_SIZE=4").local, Some(LocalRank::new(1, 2)));
+        // These are ranks of an mpirun within the task.
+        assert_eq!(find("PMI_RANK=3 PMI_SIZE=8").local, None);
+        let hydra = find("PMI_RANK=3 PMI_SIZE=4 MPI_LOCALRANKID=3 MPI_LOCALNRANKS=4");
+        assert_eq!(hydra.local, Some(LocalRank::new(3, 4)));
+    }
+
+    #[test]
+    fn slurm_reports_the_gpus_that_it_binds_to_a_node_s_tasks() {
+        for (request, bound) in [
+            ("", None),
+            ("SLURM_GPUS_PER_TASK=a100:2", Some(4)),
+            ("SLURM_TRES_PER_TASK=cpu=4,gres/gpu:a100=3", Some(6)),
+            ("SLURM_TRES_PER_TASK=gres:gpu", Some(2)),
+            ("SLURM_TRES_PER_TASK=cpu=4", None),
+            ("SLURM_GPUS_PER_TASK=1 SLURM_GPU_BIND=verbose,none", None),
+            ("SLURM_GPUS_PER_TASK=1 SLURM_TRES_BIND=gres/gpu:none", None),
+            ("SLURM_GPU_BIND=closest", Some(8)),
+            ("SLURM_TRES_BIND=gres/gpu:mask_gpu:0xf,0xf0", Some(8)),
+        ] {
+            let rank = find(&format!("{SLURM_TASK} SLURM_GPUS_ON_NODE=8 {request}"), None, None).unwrap();
+            assert_eq!(rank.local.unwrap().bound_gpus, bound, "{request}");
+        }
     }
 
     #[test]

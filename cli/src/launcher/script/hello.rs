@@ -6,11 +6,10 @@ use serde::Serialize;
 use serde_json::json;
 use windlass_common::ids::WorkerId;
 use windlass_common::plan::{Cadence, Membership, Mode, Partition, Plan, ShareStrategy};
-use windlass_hosts::Hardware;
 use windlass_runs::ModeName;
 
 use super::options::ScriptOptions;
-use super::resources;
+use super::resources::RankGpus;
 use crate::launcher::options::OverlapRequest;
 
 /// The launcher's first message to a process.
@@ -95,8 +94,8 @@ pub(super) struct Hello {
     pub(super) restarts: u32,
     restarts_max: u32,
     pub(super) name: String,
-    /// The node's GPUs, if each worker sees only some of them, and the script's process group may span workers.
-    all_gpus: Option<String>,
+    #[serde(flatten)]
+    gpus: RankGpus,
 }
 
 /// The rules that a run retains from the version that began it. python/windlass/_state/_conventions.py explains them.
@@ -191,8 +190,7 @@ impl Hello {
             restarts: 0,
             restarts_max: options.restarts,
             name: plan.name.clone(),
-            all_gpus: resources::divided_gpus(local, &Hardware::here())
-                .filter(|_| options.nproc_per_worker.is_none()),
+            gpus: options.rank_gpus(WorkerId(0), plan.cluster.workers),
         };
         if options.is_site { hello.for_site() } else { hello }
     }
@@ -200,7 +198,13 @@ impl Hello {
     /// The message for one worker. On another host, this also creates its directory.
     pub(super) fn for_worker(&self, worker: WorkerId, options: &ScriptOptions) -> Self {
         let local = options.local_rank(worker, self.size);
-        let hello = Self { rank: worker.0, local_rank: local.index, local_size: local.count, ..self.clone() };
+        let hello = Self {
+            rank: worker.0,
+            local_rank: local.index,
+            local_size: local.count,
+            gpus: options.rank_gpus(worker, self.size),
+            ..self.clone()
+        };
         let Some(host) = options.remote(worker) else { return hello };
         Self {
             directory: host
@@ -208,8 +212,6 @@ impl Hello {
             // The result of a run is only on the first host. The others get it from the servers.
             init_from: options.init_from.clone().filter(|_| !options.extends).map(|file| host.resolve(&file)),
             extends: false,
-            all_gpus: resources::divided_gpus(local, host.hardware())
-                .filter(|_| options.nproc_per_worker.is_none()),
             ..hello
         }
     }
@@ -224,7 +226,7 @@ impl Hello {
             is_site: true,
             is_lockstep: false,
             keeps_checkpoints: false,
-            all_gpus: None,
+            gpus: RankGpus::default(),
             ..self
         }
     }

@@ -381,7 +381,7 @@ impl Script {
         let hardware = host.as_ref().map_or(&self.hardware, RemoteHost::hardware);
         let (local, processes) =
             (options.local_rank(worker, self.hello.size), options.nproc_per_worker.unwrap_or(1));
-        if let Some(warning) = resources::gpu_shortage(local, processes, hardware) {
+        if let Some(warning) = resources::gpu_shortage(processes, hardware) {
             remark_once(&warning);
         }
         let mut environment = resources::environment(role, local, processes, hardware);

@@ -4,10 +4,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use windlass_common::ids::WorkerId;
-use windlass_hosts::{Cluster, RemoteHost};
+use windlass_hosts::{Cluster, Hardware, RemoteHost};
 use windlass_runs::run_dir::MODEL_FILE;
 use windlass_transport::Role;
 
+use super::resources::RankGpus;
 use crate::launcher::options::{LaunchOptions, OverlapRequest};
 use crate::launcher::rendezvous::{LocalRank, Node};
 
@@ -65,6 +66,15 @@ impl ScriptOptions {
         let (index, count) =
             self.cluster.as_ref().map_or((worker.0, workers), |hosts| hosts.local_rank(worker, workers));
         self.node.as_ref().map_or(LocalRank::new(index, count), Node::local_rank)
+    }
+
+    /// The GPUs of one of this many workers, if its script opens a process group that spans the workers.
+    pub(super) fn rank_gpus(&self, worker: WorkerId, workers: u32) -> RankGpus {
+        if self.nproc_per_worker.is_some() {
+            return RankGpus::default();
+        }
+        let hardware = self.remote(worker).map_or_else(Hardware::here, |host| host.hardware().clone());
+        RankGpus::new(self.local_rank(worker, workers), &hardware.gpus)
     }
 
     /// The host of a worker, unless it is this one.

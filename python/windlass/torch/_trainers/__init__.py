@@ -2,7 +2,7 @@
 
 import traceback
 
-from . import _lightning, _transformers
+from . import _lightning, _shared_gpus, _transformers
 from ._base import TrainerAdapter
 from ._lightning import LightningAdapter
 from ._transformers import TransformersAdapter
@@ -14,6 +14,7 @@ def install() -> None:
     """Starts to observe each library when the script imports it."""
     _lightning.install()
     _transformers.install()
+    _shared_gpus.install()
 
 
 def calling_trainer() -> TrainerAdapter | None:
