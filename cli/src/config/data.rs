@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use windlass_common::exit::Exit;
 use windlass_common::plan::{
-    EVALUATE_AT_ENDS, EVALUATE_NEVER, Fedavg, Goal, HashedSchema, KEEP_ALL, Mode, Plan,
+    EVALUATE_AT_ENDS, EVALUATE_NEVER, FORMAT, Fedavg, Goal, HashedSchema, KEEP_ALL, Mode, Plan,
 };
 use windlass_process::warning_names::with_name;
 use windlass_process::{Failure, OrExit, Outcome, remark_once, shell};
@@ -14,7 +14,7 @@ use windlass_runs::evaluation::dataset::is_built_in;
 use windlass_runs::evaluation::family::RunData;
 use windlass_runs::evaluation::{SAMPLE_ROWS_MAX, load_data};
 use windlass_runs::run_dir::{MODEL_FILE, PLAN_FILE, read_plan};
-use windlass_worker::data::{self, TextFiles};
+use windlass_worker::data::{self, ReadRules, TextFiles};
 
 use super::budget::{EVALUATIONS_PER_EPOCH, warn_if_never_evaluated};
 use super::model_spec::ModelSpec;
@@ -190,6 +190,16 @@ impl RunConfig {
         let initial = self.initial_plan().ok().flatten();
         self.legacy_tables
             || initial.is_some_and(|initial| initial.has_legacy_tables() && initial.trains_on_rows())
+    }
+
+    /// The format of the new plan. An initial model from before format 21 needs its own ids for values such as `01`.
+    pub(super) fn plan_format(&self) -> u32 {
+        let is_older = |initial: Plan| initial.format < ReadRules::ZEROS_FORMAT && initial.trains_on_rows();
+        if self.initial_plan().ok().flatten().is_some_and(is_older) {
+            ReadRules::ZEROS_FORMAT - 1
+        } else {
+            FORMAT
+        }
     }
 
     /// Warns if the run holds out rows by another rule than the initial run, which may have trained on them.

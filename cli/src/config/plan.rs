@@ -2,8 +2,8 @@
 
 use windlass_common::exit::Exit;
 use windlass_common::plan::{
-    Aggregation, CUSTOM_MODEL, Cluster, Data, FORMAT, Membership, Mode, Model, Partition, Plan, Sampler,
-    Schema, ShareStrategy, StaleGradientPolicy, SyncInterval, Training, WORKERS_MAX,
+    Aggregation, CUSTOM_MODEL, Cluster, Data, Membership, Mode, Model, Partition, Plan, Sampler, Schema,
+    ShareStrategy, StaleGradientPolicy, SyncInterval, Training, WORKERS_MAX,
 };
 use windlass_common::schedule::{Schedule, ScheduleShape};
 use windlass_process::{Failure, OrExit, Outcome};
@@ -170,7 +170,7 @@ impl RunConfig {
         let model_name = if self.workload.has_custom_model() { CUSTOM_MODEL } else { built_in };
         let model = Model::new(model_name, ModelSpec::placeholder().variables);
         let mut plan = Plan {
-            format: FORMAT,
+            format: self.plan_format(),
             metric: flags.metric.clone(),
             name: name.to_owned(),
             seed: flags.seed,

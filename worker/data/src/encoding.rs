@@ -31,7 +31,7 @@ enum ColumnEncoding<'a> {
     Number,
     Boolean,
     /// The index of each category.
-    OneHot(HashMap<Cow<'a, str>, usize>, ReadRules),
+    OneHot(HashMap<Cow<'a, [u8]>, usize>, ReadRules),
 }
 
 /// The cells that match no category: how many there are, and the first one.
@@ -52,9 +52,12 @@ impl<'a> ColumnEncoder<'a> {
             let encoding = match schema.categories.get(column) {
                 Some(categories) => {
                     // The spelling of a category itself comes last, so that it takes precedence.
-                    let usual = categories.iter().map(|category| rules.spell(category)).zip(0..);
+                    let usual = |category: &String| {
+                        Cow::from(rules.unpadded(rules.spell(category).as_bytes()).to_vec())
+                    };
+                    let exact = categories.iter().map(|category| Cow::from(category.as_bytes())).zip(0..);
                     ColumnEncoding::OneHot(
-                        usual.chain(categories.iter().map(Cow::from).zip(0..)).collect(),
+                        categories.iter().map(usual).zip(0..).chain(exact).collect(),
                         rules,
                     )
                 }
@@ -84,7 +87,8 @@ impl<'a> ColumnEncoder<'a> {
             },
             ColumnEncoding::OneHot(categories, rules) => {
                 let text = decode(&row[column]);
-                if let Some(index) = categories.get(&*text).or_else(|| categories.get(&*rules.spell(&text))) {
+                let usual = || categories.get(rules.unpadded(rules.spell(&text).as_bytes()));
+                if let Some(index) = categories.get(text.as_bytes()).or_else(usual) {
                     return Ok((index + 1) as f32);
                 }
                 self.unknown
@@ -125,4 +129,38 @@ impl<'a> ColumnEncoder<'a> {
 pub(super) fn parse_boolean(text: &str) -> Option<bool> {
     let is_any = |words: [&str; 3]| words.iter().any(|word| text.eq_ignore_ascii_case(word));
     if is_any(["true", "1", "1.0"]) { Some(true) } else { is_any(["false", "0", "0.0"]).then_some(false) }
+}
+
+#[cfg(test)]
+mod tests {
+    use windlass_common::plan::DecimalSeparator;
+
+    use super::*;
+
+    /// The number of the category that a cell or a directory's value matches, or 0.
+    fn matched(categories: &[&str], value: &str, is_directory: bool, rules: ReadRules) -> f32 {
+        let (columns, mut schema, mut row) = (["month".to_owned()], Schema::default(), Record::default());
+        schema.categories.insert("month".into(), categories.iter().map(|&name| name.into()).collect());
+        row.push(if is_directory { rules.directory_cell(value.into()) } else { value.into() }.as_bytes());
+        let mut encoders = ColumnEncoder::for_columns(&columns, &schema, rules);
+        encoders[0].encode(&row, 0, 1, &mut NumberParser::new(DecimalSeparator::Point)).unwrap()
+    }
+
+    #[test]
+    fn a_padded_value_matches_its_category_in_a_cell_and_in_a_directory() {
+        let (new, old) = (ReadRules::default(), ReadRules { has_old_zeros: true, ..ReadRules::default() });
+        // The results for a cell and for a directory, now and before format 21.
+        for (categories, value, expected) in [
+            (&["01", "02"], "02", [2.0, 2.0, 2.0, 0.0]),
+            (&["1", "2"], "02", [2.0, 2.0, 0.0, 2.0]),
+            (&["01", "02"], "2", [2.0, 2.0, 0.0, 0.0]),
+            (&["1", "01"], "01", [2.0, 2.0, 2.0, 1.0]),
+            (&["7", "007"], "007", [2.0, 2.0, 2.0, 1.0]),
+            (&["007", "8"], "7", [0.0; 4]),
+        ] {
+            let found = [(false, new), (true, new), (false, old), (true, old)]
+                .map(|(is_directory, rules)| matched(categories, value, is_directory, rules));
+            assert_eq!(found, expected, "{value} in {categories:?}");
+        }
+    }
 }

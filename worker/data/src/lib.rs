@@ -402,6 +402,7 @@ impl<'a> ColumnOptions<'a> {
             is_legacy_plan: false,
             has_escapes_by_part: false,
             depends_on_header: false,
+            has_old_zeros: false,
         };
         Self {
             label: LABEL_COLUMN,

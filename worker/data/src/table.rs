@@ -330,7 +330,7 @@ impl CsvTable {
     fn row_hashes(&self, schema: &Schema) -> Vec<u64> {
         let terms = |name: &String| {
             let seed = self.rules.term_seed(name);
-            let id = |text: &str| category_id(seed, self.rules.spell(text).as_bytes());
+            let id = |text: &str| category_id(seed, self.rules.unpadded(self.rules.spell(text).as_bytes()));
             let ids = match schema.categories.get(name) {
                 Some(categories) => [0].into_iter().chain(categories.iter().map(|text| id(text))).collect(),
                 None if schema.booleans.contains(name) => vec![id("False"), id("True")],

@@ -21,9 +21,15 @@ pub struct ReadRules {
     pub(super) has_escapes_by_part: bool,
     /// See [`Plan::depends_on_header`].
     pub(super) depends_on_header: bool,
+    /// Whether the plan is older than format 21, so that `01` differs from `1` in a cell, and stands only for `1` in
+    /// the name of a directory.
+    pub(super) has_old_zeros: bool,
 }
 
 impl ReadRules {
+    /// The first format of a plan in which `month=01` equals `01`.
+    pub const ZEROS_FORMAT: u32 = 21;
+
     /// The rules of a run.
     pub fn of(plan: &Plan) -> Self {
         Self {
@@ -31,6 +37,7 @@ impl ReadRules {
             is_legacy_plan: plan.format < 18,
             has_escapes_by_part: plan.format < 19,
             depends_on_header: plan.depends_on_header(),
+            has_old_zeros: plan.format < Self::ZEROS_FORMAT || plan.has_legacy_tables(),
         }
     }
 
@@ -53,6 +60,22 @@ impl ReadRules {
             Cow::Borrowed(text) => self.spell(text),
             decoded => self.spell(&decoded).into_owned().into(),
         }
+    }
+
+    /// Turns a feature's `01` into `1`. Months, days and hours lose that zero whenever pandas or Spark reads them.
+    #[inline(always)]
+    pub(super) fn unpadded(self, category: &[u8]) -> &[u8] {
+        match category {
+            [b'0', b'0'..=b'9'] if !self.has_old_zeros => &category[1..],
+            _ => category,
+        }
+    }
+
+    /// The cell for the value in a directory's name, such as the `01` of `month=01`.
+    #[cfg(any(test, feature = "parquet"))]
+    pub(super) fn directory_cell(self, value: String) -> String {
+        let is_number = self.has_old_zeros && !self.is_legacy;
+        value.parse::<i32>().ok().filter(|_| is_number).map_or(value, |number| number.to_string())
     }
 }
 

@@ -154,12 +154,28 @@ impl FeatureEncoder {
             }
         };
         if !self.rules.is_legacy {
-            return category_id(seed, canonical(value).as_deref().unwrap_or(value));
+            return category_id(seed, self.rules.unpadded(canonical(value).as_deref().unwrap_or(value)));
         }
         let integer = value.strip_suffix(b".0").or(value.strip_suffix(b",0"));
         category_id(
             seed,
             integer.filter(|rest| rest.iter().all(|&c| c.is_ascii_digit() || c == b'-')).unwrap_or(value),
         )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_padded_month_is_its_number_from_format_21_on() {
+        let are_equal = |has_old_zeros, cells: [&str; 2]| {
+            let rules = ReadRules { has_old_zeros, ..ReadRules::default() };
+            let encoder = FeatureEncoder { seed: 1, term_seed: 1, scale: None, missing: (0, 0.0), rules };
+            encoder.hash(1, cells[0].as_bytes()) == encoder.hash(1, cells[1].as_bytes())
+        };
+        assert!(are_equal(false, ["01", "1"]));
+        assert!(!are_equal(true, ["01", "1"]) && !are_equal(false, ["007", "7"]));
     }
 }

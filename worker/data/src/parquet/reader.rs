@@ -228,9 +228,7 @@ fn directory_columns(file: &TableFile) -> Vec<(String, Origin, String)> {
     for (depth, pair) in pairs.enumerate().take_while(|(_, pair)| !is_legacy || pair.is_some()) {
         let Some((name, value)) = pair else { continue };
         let value = if value == MISSING_PARTITION { String::new() } else { decode(value) };
-        // Pandas reads `month=01` as a number.
-        let value =
-            value.parse::<i32>().ok().filter(|_| !is_legacy).map_or(value, |number| number.to_string());
+        let value = file.rules.directory_cell(value);
         let origin = if is_legacy || depth < file.depth { Origin::Column } else { Origin::Ancestor };
         if !is_legacy || !["train", "val", "valid", "validation", "test"].contains(&&*value.to_lowercase()) {
             columns.insert(0, (decode(name), origin, value));

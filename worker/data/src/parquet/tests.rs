@@ -166,7 +166,7 @@ fn the_fields_of_a_struct_are_columns_and_lists_are_rejected() {
     let layout = FileLayout::read(&path, None).unwrap();
     assert_eq!(layout.names, ["point.x", "tags", "label", "month"]);
     let rows = layout.sample(&path).map(|row| Vec::from_iter(row.iter()).join(&b'|'));
-    assert_eq!(Vec::from_iter(rows), [&b"7||7|1"[..], b"||8|1"]);
+    assert_eq!(Vec::from_iter(rows), [&b"7||7|01"[..], b"||8|01"]);
     assert!(crate::load(&path).unwrap_err().to_string().contains("\"tags\" has lists"));
 }
 
