@@ -13,6 +13,10 @@
 //! The scale rises from 1 / n to 1 / sqrt(n) over the first steps. Momentum alone makes the cosine about as large as its
 //! coefficient. A larger cosine shows that the gradients themselves agree, and the scale then grows toward 1. Without
 //! momentum, the steps are left as they are.
+//!
+//! An update of k local steps goes up to k times as far, and n such updates overshoot even without momentum. It is
+//! therefore divided by k, and corrected as if there were n / k workers. From k = n on, a worker pushes 1 / n of its
+//! update, so that the servers average the workers' updates as FedAvg does.
 
 use std::ops::Range;
 
@@ -35,9 +39,12 @@ const BLOCK_ELEMENTS: usize = 1024;
 const LANES: usize = 8;
 
 /// The state of one worker, which includes one copy of the trained parameters.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct LookAhead {
+    /// The number of workers, divided by `local_steps`.
     workers: f64,
+    /// The steps in an update, up to the number of workers.
+    local_steps: f64,
     /// The trained elements of an update, and their previous step.
     spans: Vec<Range<usize>>,
     previous: Vec<f32>,
@@ -52,10 +59,33 @@ pub struct LookAhead {
     growth: f64,
 }
 
+impl Default for LookAhead {
+    fn default() -> Self {
+        Self::new(1)
+    }
+}
+
 impl LookAhead {
     /// The correction for one of this many workers.
     pub fn new(workers: u32) -> Self {
-        Self { workers: workers.into(), mean_cosine: 1.0, ..Self::default() }
+        Self::with_local_steps(workers, 1)
+    }
+
+    /// The correction for one of this many workers, whose updates each consist of this many steps.
+    pub fn with_local_steps(workers: u32, local_steps: u64) -> Self {
+        let local_steps = local_steps.min(workers.into()).max(1) as f64;
+        Self {
+            workers: f64::from(workers) / local_steps,
+            local_steps,
+            spans: Vec::new(),
+            previous: Vec::new(),
+            previous_norm: 0.0,
+            lead: 0.0,
+            cosines: 0,
+            cosine: 0.0,
+            mean_cosine: 1.0,
+            growth: 0.0,
+        }
     }
 
     /// Forgets the previous step, because the servers' parameters have been replaced.
@@ -73,6 +103,8 @@ impl LookAhead {
     pub fn correct(&mut self, update: &mut [f32], spans: &[Range<usize>], steps: u64, momentum: Option<f64>) {
         if self.is_active(momentum) {
             self.visit(update, spans, (steps, momentum), |_, _, _| {});
+        } else {
+            spans.iter().for_each(|span| self.divide_by_local_steps(&mut update[span.clone()]));
         }
     }
 
@@ -100,12 +132,20 @@ impl LookAhead {
             for (number, block) in update[span.clone()].chunks_mut(BLOCK_ELEMENTS).enumerate() {
                 fill(index, number * BLOCK_ELEMENTS, block);
                 squares = add_squares(block, squares);
+                self.divide_by_local_steps(block);
             }
         }
         squares.iter().sum::<f64>().sqrt()
     }
 
-    /// Whether the next step needs a correction. If it does not, the previous step is forgotten.
+    fn divide_by_local_steps(&self, update: &mut [f32]) {
+        if self.local_steps > 1.0 {
+            let factor = self.local_steps.recip() as f32;
+            update.iter_mut().for_each(|element| *element *= factor);
+        }
+    }
+
+    /// Whether the next step needs a correction for momentum. If it does not, the previous step is forgotten.
     fn is_active(&mut self, momentum: Option<f64>) -> bool {
         let is_idle = self.workers <= 1.0 || momentum == Some(0.0) && self.lead == 0.0;
         if is_idle {
@@ -129,9 +169,9 @@ impl LookAhead {
         let strength = (momentum.unwrap_or(self.mean_cosine) / FULL_MOMENTUM).clamp(0.0, 1.0).powi(2);
         let full = self.workers.sqrt().recip();
         let ramp = (full + steps as f64 / RAMP_STEPS).min(1.0);
-        let scale = (libm::pow(full * ramp, strength) * libm::exp(self.growth)).min(1.0);
+        let scale = (libm::pow(full * ramp, strength) * libm::exp(self.growth)).min(1.0) / self.local_steps;
         // The cosine of this step is known only after the pass, so that of the step before stands in for it.
-        let lead = LEAD_STEPS * strength * self.cosine.max(0.0) * scale;
+        let lead = LEAD_STEPS * strength * self.cosine.max(0.0) * scale / self.local_steps;
 
         let (mut rest, mut product, mut square) = (&mut self.previous[..], 0.0, 0.0);
         for (index, span) in spans.iter().enumerate() {
@@ -257,8 +297,10 @@ mod tests {
     fn one_pass_gives_the_same_step_as_subtracting_first() {
         let long = |seed| Vec::from_iter((0..3).flat_map(|part| noise(3 * seed + part)));
         let (base, spans) = (long(0), [5..2 * BLOCK_ELEMENTS + 18, 2500..2507]);
-        for momentum in [Some(0.9), Some(0.0), None] {
-            let (mut fused, mut separate) = (LookAhead::new(4), LookAhead::new(4));
+        for (momentum, local_steps) in
+            [Some(0.9), Some(0.0), None].into_iter().flat_map(|momentum| [1, 2, 9].map(|it| (momentum, it)))
+        {
+            let [mut fused, mut separate] = [(); 2].map(|()| LookAhead::with_local_steps(4, local_steps));
             for steps in 0..4 {
                 let stepped = long(1 + steps);
                 let (mut found, mut expected) = (vec![0.0; base.len()], vec![0.0; base.len()]);
@@ -293,6 +335,23 @@ mod tests {
                 correction.correct(&mut update, slice::from_ref(&(0..LEN)), steps, momentum);
                 assert_eq!(update, noise(0));
             }
+        }
+    }
+
+    #[test]
+    fn the_scale_of_an_update_falls_with_its_steps_to_that_of_a_mean() {
+        for (local_steps, momentum, steps, expected) in [
+            (4, Some(0.0), 100, 0.25),
+            (4, Some(0.9), 0, 0.0625),
+            (4, Some(0.9), 100, 0.125),
+            (16, Some(0.9), 100, 0.0625),
+            (50, Some(0.0), 100, 0.0625),
+            (u64::MAX, None, 100, 0.0625),
+        ] {
+            let mut update = [1.0; 3];
+            let mut correction = LookAhead::with_local_steps(16, local_steps);
+            correction.correct(&mut update, slice::from_ref(&(0..2)), steps, momentum);
+            assert_eq!(update, [expected, expected, 1.0], "{local_steps} {momentum:?} {steps}");
         }
     }
 

@@ -48,6 +48,7 @@ impl Client {
     /// A new correction, which leaves the steps as they are unless the run `looks_ahead`.
     fn look_ahead(&self) -> LookAhead {
         let workers = if self.plan.looks_ahead() { self.plan.cluster.workers_max() } else { 1 };
-        LookAhead(windlass_common::look_ahead::LookAhead::new(workers))
+        let local_steps = self.plan.corrected_local_steps();
+        LookAhead(windlass_common::look_ahead::LookAhead::with_local_steps(workers, local_steps))
     }
 }

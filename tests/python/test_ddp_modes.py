@@ -90,7 +90,7 @@ def test_the_model_file_has_every_step_of_every_worker(workspace, workers, flags
         "--mode async",
         "--mode ssp --staleness 1 --in-flight 2",
         pytest.param("--mode ssp --staleness 1", marks=slow),
-        pytest.param("--mode async --sync-every 3", marks=slow),
+        pytest.param("--mode async --sync-every 3 --staleness-scaling none", marks=slow),
         pytest.param(
             f"--mode diloco --sync-every 3 --in-flight 2 --optimizer sgd --lr 1 {EXACT}", marks=slow
         ),
@@ -272,7 +272,7 @@ def train(batches):
     ("mode", "between", "expected"),
     [
         ("fedavg", "", 28),
-        ("async", "time.sleep(rank)", 56),
+        ("async --staleness-scaling none", "time.sleep(rank)", 56),
         ("fedavg", "rank or model.load_state_dict({'weight': torch.tensor([[100.0]])})", 114),
         ("fedavg", "model.weight.data.fill_(100)", 114),
     ],

@@ -80,9 +80,9 @@ pub(crate) struct ModeFlags {
     /// How to correct stale pushes [default: look-ahead in async and ssp, polynomial in fedbuff and fedasync]
     ///
     /// With look-ahead, each worker runs the optimizer, shortens the steps that have momentum, and keeps the servers
-    /// slightly ahead. Look-ahead is the default for scripts that run their own optimizer, and for built-in
-    /// dense models with momentum or Adam. Otherwise the default is none, which applies every push at full
-    /// size.
+    /// slightly ahead. With --sync-every, look-ahead also shortens each update, down to 1/N of its size with N workers.
+    /// Look-ahead is the default for scripts that run their own optimizer, and for built-in dense models with
+    /// momentum or Adam. Otherwise the default is none, which applies every push at full size.
     ///
     /// For a push with staleness t, inverse divides the learning rate by max(1, t). polynomial:E multiplies
     /// the learning rate by (1 + t)^-E, where E defaults to 0.5. hinge:A:B divides the learning rate by

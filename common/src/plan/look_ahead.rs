@@ -1,12 +1,24 @@
 //! Decides which runs can correct stale steps on their workers.
 
-use super::{CUSTOM_MODEL, Mode, Plan, PlanError, ShareStrategy, StalenessScaling};
+use super::{CUSTOM_MODEL, Cadence, Mode, Plan, PlanError, ShareStrategy, StalenessScaling};
 use crate::optimizer::Optimizer;
 
 impl Plan {
     /// Whether the workers correct their steps with [`LookAhead`](crate::look_ahead::LookAhead).
     pub fn looks_ahead(&self) -> bool {
         self.mode.scaling() == Some(StalenessScaling::LookAhead)
+    }
+
+    /// The number of local steps in an update, as far as the correction takes them into account.
+    ///
+    /// An interval of time counts as arbitrarily many steps, so that an update's weight does not depend on a worker's
+    /// speed. Plans before format 21 correct each update as if it were a single step.
+    pub fn corrected_local_steps(&self) -> u64 {
+        match self.training.interval.filter(|_| self.format >= 21).map(|interval| interval.every) {
+            Some(Cadence::Steps(steps)) => steps,
+            Some(Cadence::Seconds(_)) => u64::MAX,
+            Some(Cadence::Never) | None => 1,
+        }
     }
 
     /// Whether the workers of a built-in model run [`Self::optimizer`].

@@ -12,6 +12,7 @@ use windlass_tests::sim::{Config, random_tables};
 
 const FORMAT_2: &str = include_str!("../../released/efa2f69/runs/sync/plan.toml");
 const FORMAT_3: &str = include_str!("../../released/09acf24/scripts/sync/plan.toml");
+const FORMAT_20: &str = include_str!("../../released/957244ff/runs/async-local-steps/plan.toml");
 
 fn with_share(format: u32, share: ShareStrategy) -> Plan {
     let mut plan = Plan { format, ..Plan::parse(FORMAT_3).unwrap() };
@@ -36,6 +37,17 @@ fn only_plans_since_format_19_send_tensors_in_their_own_precision() {
     plan.model.precisions = vec![Precision::Bfloat16; plan.model.variables.len()];
     (plan.codecs.push, plan.codecs.pull) = (Codec::Native, Codec::Native);
     assert_eq!(Plan::parse(&plan.to_text()), Ok(plan));
+}
+
+#[test]
+fn only_plans_since_format_21_correct_for_local_steps() {
+    let old = Plan::parse(FORMAT_20).unwrap();
+    assert_eq!((old.format, old.looks_ahead(), old.corrected_local_steps()), (20, true, 1));
+    assert_eq!(old.to_text(), FORMAT_20);
+    let mut plan = Plan { format: FORMAT, ..old };
+    assert_eq!(plan.corrected_local_steps(), 4);
+    plan.training.interval = Some(SyncInterval { every: Cadence::Seconds(1), in_flight: 1 });
+    assert_eq!(plan.corrected_local_steps(), u64::MAX);
 }
 
 #[test]
