@@ -5,8 +5,10 @@ import functools
 import torch
 from torch import Tensor
 
-# A checksum has one number for this many words, which bounds its temporary memory.
+# A checksum has one number for this many words.
 _CHUNK_WORDS = 1 << 18
+# On a GPU, launching a kernel takes longer than one chunk does. This many need 32 MiB of temporary memory.
+_CHUNKS_PER_KERNEL = 16
 _WORD_TYPES = {1: torch.uint8, 2: torch.int16}
 # The multipliers of SplitMix64, as signed integers.
 _MULTIPLIERS = [n - (1 << 64) for n in (0x9E3779B97F4A7C15, 0xBF58476D1CE4E5B9, 0x94D049BB133111EB)]
@@ -16,10 +18,15 @@ def checksum(tensor: Tensor) -> Tensor:
     """Returns a hash of the bits. It is a weighted sum modulo 2**64, so all devices compute the same one."""
     flat = tensor.resolve_conj().contiguous().as_strided((tensor.numel(),), (1,))
     words, weights = flat.view(_WORD_TYPES.get(flat.element_size(), torch.int32)), _weights(tensor.device)
+    whole = len(words) - len(words) % _CHUNK_WORDS
+    count = 1 if tensor.is_cpu else _CHUNKS_PER_KERNEL
+    parts = list(torch.split(words[:whole].view(-1, _CHUNK_WORDS), count)) if whole else []
+    if whole < len(words) or not parts:
+        parts.append(words[whole:][None])
     # Temporaries for each chunk would fragment the host's heap, by more than the size of the tensor.
-    scratch = torch.empty_like(weights[: len(words)])
-    chunks = torch.split(words, _CHUNK_WORDS)
-    return torch.stack([scratch[: len(c)].copy_(c).mul_(weights[: len(c)]).sum() for c in chunks])
+    scratch = weights.new_empty(parts[0].shape)
+    products = (scratch[: len(p), : p.shape[1]].copy_(p).mul_(weights[: p.shape[1]]) for p in parts)
+    return torch.cat([product.sum(1) for product in products])
 
 
 def sum_and_norm(tensor: Tensor) -> Tensor:
