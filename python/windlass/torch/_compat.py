@@ -186,3 +186,8 @@ def stop_persistent_workers(loader: Any) -> None:
     """Makes the next epoch of a DataLoader start new processes, with new seeds."""
     if getattr(loader, "persistent_workers", False):
         loader._iterator = None
+
+
+def is_batch_norm(module: torch.nn.Module) -> bool:
+    """Whether a module normalizes with the statistics of its batch."""
+    return isinstance(module, torch.nn.modules.batchnorm._BatchNorm)

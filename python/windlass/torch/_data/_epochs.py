@@ -10,11 +10,12 @@ from torch.utils.data import DataLoader, Subset
 
 from ..._batches import Batch, Epoch
 from ..._errors import if_script_joins, refused, warn
-from ..._runtime._launcher import rank, world_size
+from ..._runtime._launcher import rank, worker_info, world_size
 from ..._state._devices import as_array
 from ..._state._progress import Cursor
 from ..._strategies import Average, Strategy
-from .._model._replica import PrivateGenerator
+from .._compat import is_batch_norm
+from .._model._replica import PrivateGenerator, TorchReplica
 from ._order import Batching, Division, Indices, Order, length_of
 
 # The DataLoader arguments that the copy takes from the original.
@@ -84,7 +85,9 @@ class IndexEpoch(Epoch):
     ) -> None:
         fetcher.draw_seed(is_repeated=cursor.is_resumed and strategy.progress.target is None)
         if not isinstance(strategy, Average):
-            steps, self.completed = independent_steps(batching.own(division, cursor.epoch), cursor.offset)
+            steps, self.completed = independent_steps(
+                _own_order(strategy, batching, division, cursor.epoch), cursor.offset
+            )
         elif division is Division.SHARED:
             steps, self.completed = _shared_steps(strategy, cursor, batching, dataset)
         else:
@@ -107,6 +110,16 @@ class IndexEpoch(Epoch):
         step = self.steps[self._next]
         self._next += 1
         return step._replace(data=next(self._data))
+
+
+def _own_order(strategy: Strategy, batching: Batching, division: Division, epoch: int) -> Order:
+    """A partition may end with a batch of one example, although the whole dataset does not."""
+    order, replica = batching.own(division, epoch), strategy.replica
+    modules = (
+        (m for root in replica.modules for m in root.modules()) if isinstance(replica, TorchReplica) else ()
+    )
+    is_partitioned = worker_info().clients > 1 and not strategy.launcher.is_site
+    return order.without_single_example() if is_partitioned and any(map(is_batch_norm, modules)) else order
 
 
 def independent_steps(order: Order, offset: int) -> tuple[list[Batch], int]:
@@ -158,7 +171,7 @@ def _padded_steps(
             hint="to train only the remaining examples, let Windlass partition the loader",
         )
     if cursor.details is None:
-        cursor.details = _details(batching.own(division, cursor.epoch))
+        cursor.details = _details(_own_order(strategy, batching, division, cursor.epoch))
     order = Order(cursor.details["indices"], cursor.details["sizes"])
     strategy.gather_numbers(0, "starting an epoch")
     all_sizes = list(strategy.peers.gather(order.sizes, "starting an epoch").values())

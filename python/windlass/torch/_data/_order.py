@@ -124,6 +124,14 @@ class Order:
     def __getitem__(self, batch: int) -> Indices:
         return self.indices[self._ends[batch] - self.sizes[batch] : self._ends[batch]]
 
+    def without_single_example(self) -> "Order":
+        """Gives a last batch of one example another one, since BatchNorm cannot train on it otherwise."""
+        if len(self) < 2 or self.sizes[-1] != 1 or self.sizes[-2] == 1:
+            return self
+        if self.sizes[-2] > 2:
+            return Order(self.indices, np.append(self.sizes[:-2], [self.sizes[-2] - 1, 2]))
+        return Order(np.append(self.indices, self.indices[0]), np.append(self.sizes[:-1], 2))
+
     @classmethod
     def of(cls, batches: list[Any]) -> "Order":
         """Returns the order of these batches, without the empty ones."""
