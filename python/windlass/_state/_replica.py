@@ -103,6 +103,14 @@ class Replica(abc.ABC):
         """Whether most of those elements have changed since."""
         return False
 
+    def has_weight_copies(self) -> bool:
+        """Whether an optimizer derives the parameters from a copy of its own, which `write` moves along."""
+        return False
+
+    def blended_buffers(self) -> list[str]:
+        """Returns the buffers of which a mean over the workers makes sense."""
+        return self.names_of(Kind.STATISTIC)
+
     def study_name(self, name: str) -> str:
         """Returns the name under which the servers and their model files know a tensor."""
         return self.study_names.get(name, name)

@@ -12,18 +12,18 @@ from .peers import Peers
 
 
 class Statistics:
-    """A replica's buffers. Floating-point ones that change are averaged, and constant ones never sent."""
+    """A replica's buffers. Running statistics are averaged, others copied, and constant ones never sent."""
 
     def __init__(self, client: Client, peers: Peers, replica: Replica) -> None:
         self._client, self._peers, self._replica = client, peers, replica
         kinds = replica.kinds()
         self._names = [name for name, kind in kinds.items() if kind in (Kind.STATISTIC, Kind.EXACT)]
-        self._floats = {name for name in self._names if kinds[name] is Kind.STATISTIC}
+        self._floats = set(replica.blended_buffers())
         # The buffers that no worker has changed so far.
         self._constant = self._contents(self._names)
 
     def average(self, weight: float) -> None:
-        """Averages floats by weight. Integers become those of the first worker that had a real batch."""
+        """Averages statistics by weight. Other buffers become those of the first worker with a real batch."""
         while self._names:
             now = self._contents(self._constant)
             changed = [i for i, name in enumerate(self._names) if now.get(name) != self._constant.get(name)]

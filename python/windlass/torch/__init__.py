@@ -62,7 +62,7 @@ def join(
             its own gradients and sends the change in its parameters. With `"gradients"`, the servers run the
             optimizer, which must be SGD, Adagrad, RMSprop, Adam or AdamW. `"auto"` takes the first of
             `"average"`, `"gradients"` and `"updates"` that the mode and the optimizer allow.
-        buffers: `"mean"` averages floating-point buffers, such as BatchNorm statistics, across workers.
+        buffers: `"mean"` shares the buffers, and averages BatchNorm's statistics across workers.
             `"own"` keeps all buffers local.
         local: In federated modes, the names of the parameters and buffers that stay with this worker, such as
             `["head.*"]`, where `*` matches any text. These tensors are never sent, but this worker's final

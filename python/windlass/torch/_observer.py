@@ -8,7 +8,7 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
 from .._session import Driver, session
-from . import _graphs, _patches, _registry, _scaled_steps
+from . import _graphs, _patches, _registry, _scaled_steps, _weight_copies
 from ._exchange._events import TrainingEvents
 from ._steps import Closure, observe_optimizers
 
@@ -82,6 +82,7 @@ def _after_step(optimizer: Optimizer) -> None:
     if _graphs.is_capturing():
         return
     _scaled_steps.end(optimizer)
+    _weight_copies.after_step(optimizer)
     driver().after_step(optimizer)
 
 

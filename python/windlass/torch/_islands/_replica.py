@@ -13,6 +13,7 @@ from ..._errors import refused
 from ..._runtime._island import Island
 from ..._state import _random, _tree
 from ..._state._devices import is_dtensor
+from .. import _weight_copies
 from .._model._replica import TorchReplica
 from .._transfer import download
 from . import _group
@@ -108,8 +109,9 @@ class IslandReplica(TorchReplica):
         if any(is_dtensor(tensors[name]) for name in names):
             # Otherwise the next forward pass could use parameters that an earlier one has gathered.
             self._reshard()
-        for name, source in zip(names, sources, strict=True):
-            _group.assign(tensors[name], source)
+        with _weight_copies.moving_along([tensors[name] for name in names]):
+            for name, source in zip(names, sources, strict=True):
+                _group.assign(tensors[name], source)
 
     def read_gradients(self, names: list[str]) -> dict[str, Tensor]:
         """Returns the gradients of these parameters on the host, as far as they have one."""

@@ -17,7 +17,7 @@ from ..._state._devices import is_dtensor
 from ..._state._replica import HostBytes, Kind, Named, Replica
 from ..._state._tables import Tables
 from ..._state._variables import large_frozen
-from .. import _registry
+from .. import _registry, _weight_copies
 from .._compat import COMPILED_PREFIX, mark_stepped
 from .._tables._table_module import TableModule, by_proxy, saving_rows
 from .._transfer import download, upload
@@ -162,7 +162,15 @@ class TorchReplica(Replica):
     def _store(self, names: list[str], sources: list[torch.Tensor]) -> None:
         tensors = self._tensors() if names else {}
         # Writing through `data` does not invalidate a graph that the script has retained.
-        upload([tensors[name].data for name in names], sources)
+        with _weight_copies.moving_along(targets := [tensors[name] for name in names]):
+            upload([target.data for target in targets], sources)
+
+    def has_weight_copies(self) -> bool:
+        return _weight_copies.exist()
+
+    def blended_buffers(self) -> list[str]:
+        # PyTorch's normalization layers name their statistics like this, and so do those of other libraries.
+        return [name for name in super().blended_buffers() if name.rpartition(".")[2].startswith("running_")]
 
     def as_stored(self, written: Mapping[str, NDArray[Any]]) -> Named:
         if self.is_on_host:

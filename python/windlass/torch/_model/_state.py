@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 from ..._errors import if_script_joins, warn
 from ..._runtime._replace import replaced
 from ..._state import _devices
-from .. import _registry
+from .. import _registry, _weight_copies
 from .._noise_schedule import NoiseSchedule, scheduler_types
 from .._privacy import wrappers_of
 from .._transfer import download
@@ -85,11 +85,11 @@ class TrainingState:
                 for key, value in self._objects().items()
             }
         names = {id(parameter): name for name, parameter in self._replica.parameters().items()}
+        optimizers = {key: value for key, value in self._objects().items() if isinstance(value, Optimizer)}
         return {
             "objects": objects,
-            "groups": {
-                k: _group_names(o, names) for k, o in self._objects().items() if isinstance(o, Optimizer)
-            },
+            "groups": {key: _group_names(optimizer, names) for key, optimizer in optimizers.items()},
+            "copies": {key: _weight_copies.keys_of(optimizer) for key, optimizer in optimizers.items()},
             "steps": self._steps,
             "extra": _extra_state.capture(self._replica.modules),
             "has_epoch_schedulers": any(
@@ -113,6 +113,7 @@ class TrainingState:
                 raise TypeError(f"the script has not created the {key[0]} that it used before the restart")
         for key in state["groups"].keys() & objects.keys():
             _add_missing_groups(objects[key], state["groups"][key], parameters)
+            _weight_copies.restore_keys(objects[key], state.get("copies", {}).get(key, ()))
         restored = [(objects[key], *saved) for key, saved in state["objects"].items() if key in objects]
         with replaced(self, is_busy=True):
             for value, state_dict, is_in_use, _ in restored:
