@@ -7,7 +7,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 from typing import Any, NamedTuple
 
 from ._errors import diagnostic, if_script_joins, refused, warn
-from ._runtime import _fingerprint
+from ._runtime import _fingerprint, _island
 from ._runtime._launcher import rank, world_size
 from ._state import _own_generators, _random
 from ._state._progress import Cursor, Place
@@ -140,7 +140,7 @@ def _checking_first(
 def deliver(strategy: Strategy, open_epoch: Callable[[Cursor], Epoch]) -> Generator[Batch, None, None]:
     """Yields the batches of one epoch. Checkpoints are taken, and restored, between them."""
     strategy.prepare()
-    if not strategy.is_over:
+    if not (strategy.is_over or strategy.progress.is_in_outer_epoch):
         strategy.begin_batches()
     cursor = strategy.progress.open_epoch()
     try:
@@ -182,10 +182,22 @@ def _deliver_epoch(strategy: Strategy, cursor: Cursor, epoch: Epoch) -> Iterator
             continue
         is_first = False
         strategy.uneven_examples = None if batch.is_even else batch.examples
-        yield batch
+        cursor.steps_at_batch = progress.steps
+        try:
+            yield batch
+        except GeneratorExit:
+            # `zip` leaves its first loader when a later one has ended.
+            if cursor.steps_at_inner_end == progress.steps and _island.current is None:
+                _end_batches(strategy, cursor)
+            raise
+        strategy.complete_step()
     if cursor.is_resumed and is_first and not strategy.averages:
         progress.follows_empty_epoch = True
-    if not strategy.is_over and not strategy.is_finished:
+    _end_batches(strategy, cursor)
+
+
+def _end_batches(strategy: Strategy, cursor: Cursor) -> None:
+    if not (strategy.is_over or strategy.is_finished or strategy.progress.ends_within_another(cursor)):
         strategy.end_batches()
 
 

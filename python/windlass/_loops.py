@@ -8,6 +8,7 @@ from ._errors import note, refused
 from ._runtime import _island
 from ._session import session
 from ._state import _objects, _tree
+from ._state._progress import Loop
 
 
 class _Range:
@@ -23,7 +24,9 @@ class _Range:
         return self._count
 
     def __iter__(self) -> Iterator[int]:
-        session.driver.check_call("steps" if self._counts_steps else "epochs")
+        if session.driver.is_rank:
+            yield from session.driver.rank_iterations(Loop([], self._counts_steps, self._count))
+            return
         session.driver.join_if_ready()
         if (island := _island.current) is None:
             yield from self._iterate(self._state)
@@ -40,6 +43,7 @@ class _Range:
             return
         strategy.prepare()
         loop = strategy.begin_loop(state, self._counts_steps, self._state)
+        loop.count = self._count
         if strategy.progress.target is not None and loop.iteration < self._count:
             note("the loop resumes; the script's own variables start over, unless they are in state=")
         try:
@@ -48,8 +52,14 @@ class _Range:
                     strategy.begin_iteration(loop)
                 # This stays set if the script leaves the loop here.
                 loop.is_broken = True
-                yield loop.iteration
+                try:
+                    yield loop.iteration
+                except GeneratorExit:
+                    if _island.current is None and not strategy.is_finished:
+                        strategy.break_loop()
+                    raise
                 strategy.replica.wait_for_steps()
+                strategy.complete_step()
                 loop.iteration, loop.is_broken = loop.iteration + 1, False
                 if not strategy.is_finished:
                     strategy.end_iteration(loop)
@@ -77,7 +87,10 @@ def epochs(count: int, state: Iterable[Any] = ()) -> Iterable[int]:
     """Returns the epoch numbers, like `range(count)`. After a restart, they begin at the checkpoint.
 
     Call this after joining. The model, its PyTorch optimizers and schedulers, the global random number
-    generators and the position of the loader are restored automatically.
+    generators and the position of the loader are restored automatically. In a script that has opened a
+    process group, the loop restores nothing, and only tells Windlass where training ends.
+
+    At a site, and in a script that passes `validate=`, a round ends with the body of this loop.
 
     Args:
         count: The number of epochs.

@@ -15,7 +15,7 @@ from ._session import session
 from ._state._conventions import conventions
 from ._state._layout import Arrays, flatten
 from ._state._replica import Kind, Named, Replica
-from ._strategies import Gradients, Strategy, choose
+from ._strategies import Gradients, Strategy, Updates, choose
 
 
 class _ArrayReplica(Replica):
@@ -43,6 +43,11 @@ class _ArrayReplica(Replica):
 
     def write(self, arrays: Mapping[str, NDArray[Any]]) -> None:
         self.arrays |= {name: np.array(array, self._types[name][1]) for name, array in arrays.items()}
+
+    def adopt(self, arrays: Sequence[ArrayLike]) -> bool:
+        """Takes the script's arrays, and returns whether they differ from the previous ones."""
+        before, self.arrays = self.arrays, self.by_name(arrays)
+        return any(not np.array_equal(array, before[name]) for name, array in self.arrays.items())
 
     def by_name(self, arrays: Sequence[ArrayLike]) -> Named:
         """Names the arrays of a call, after checking their number and their shapes."""
@@ -169,7 +174,8 @@ class Run:
         """Sends this worker's update, and returns parameters that include the other workers' updates.
 
         Call this after every local step. With `--sync-every`, the call communicates only when a
-        synchronization is due, and otherwise returns `arrays` unchanged.
+        synchronization is due, and otherwise returns `arrays` unchanged. At a site, and with `validate=`,
+        only `end_round` communicates.
 
         Args:
             arrays: The parameters after the local step, in the order that was passed to `join`.
@@ -194,6 +200,41 @@ class Run:
             strategy.before_step()
             self._replica.arrays = self._replica.by_name(arrays)
             strategy.after_step(examples, None if loss is None else float(loss))
+        return self.arrays()
+
+    def end_round(self, arrays: Sequence[ArrayLike]) -> Arrays:
+        """Passes the arrays that an iteration of the training loop ends with.
+
+        Make this the last call in the body of `windlass.epochs` or `windlass.steps`, after any clipping or
+        noise. A site, and a script that passes `validate=`, must call it, and sends its update only here.
+        In other scripts, the call marks the end of an epoch.
+
+        Args:
+            arrays: The parameters, in the order that was passed to `join`.
+
+        Returns:
+            The parameters to continue training from. If the call has ended a round, they are the next global
+            model.
+
+        Raises:
+            Refused: If the script has edited the arrays since `share`, but the edit would not cover exactly
+                the update of one round.
+            RunEnded: If the run has failed or the servers cannot be reached.
+
+        Example:
+            for epoch in windlass.epochs(100):
+                start = w
+                for x, y in batches:
+                    (w,) = run.share([train_step(w, x, y)], examples=len(x))
+                (w,) = run.end_round([clip_update(w, start)])
+        """
+        strategy, replica = self._strategy, self._replica
+        if strategy is None:
+            replica.arrays = dict(zip(replica.arrays, map(np.asarray, arrays), strict=True))
+        elif isinstance(strategy, Gradients):
+            raise refused("end_round() cannot be used with optimizer=", hint="remove the call")
+        elif isinstance(strategy, Updates) and not (self.needs_initial_sync or self.is_over):
+            strategy.end_round(has_edited=replica.adopt(arrays))
         return self.arrays()
 
     def push(
@@ -294,10 +335,7 @@ class Run:
             and not self.needs_initial_sync
             and (strategy is None or not strategy.is_finished)
         ):
-            named = self._replica.by_name(arrays)
-            is_changed = any(not np.array_equal(named[name], a) for name, a in self._replica.arrays.items())
-            self._replica.arrays = named
-            if strategy is not None and is_changed:
+            if self._replica.adopt(arrays) and strategy is not None:
                 strategy.weights_loaded()
         if strategy is not None:
             strategy.finish()

@@ -16,6 +16,7 @@ from ._runtime._launcher import Launcher, is_alone, launcher, on_append
 from ._state import _local_tensors, _model_file, _random, _study_names, _tree
 from ._state._evaluated_rows import EvaluatedRows, saved_rows
 from ._state._layout import Flat
+from ._state._progress import Loop
 from ._state._replica import Kind, Replica
 from ._state._tables import Tables, tables_file
 from ._state._variables import Variables
@@ -74,6 +75,10 @@ class Driver:
         """Called by a trainer after the last step of an epoch or of its training, before it validates."""
         if (strategy := session.current) is not None:
             strategy.await_epoch(is_last)
+
+    def rank_iterations(self, loop: Loop) -> Iterator[int]:
+        """Runs a loop of `windlass.epochs` or `windlass.steps` for a rank, which resumes by its own code."""
+        return iter(range(loop.count or 0))
 
     def deactivate(self) -> None:
         """Called before another driver takes over."""

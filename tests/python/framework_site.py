@@ -68,7 +68,7 @@ class Torch:
                 return {"accuracy": self.accuracy(site)}, len(held_out_data(site)[1])
 
             loader = windlass.torch.join(self.model, optimizer, loader, validate=validate)
-        for epoch in range(epochs):
+        for epoch in windlass.epochs(epochs) if is_site else range(epochs):
             wait_if_asked(site, epoch)
             losses = []
             for x, y in loader:
@@ -156,10 +156,11 @@ class Jax:
         x, y = windlass.shard(x, y)
         share = windlass.jax.join(self.params, validate=validate)
         params = share.params
-        for epoch in range(epochs):
+        for epoch in windlass.epochs(epochs):
             wait_if_asked(site, epoch)
             for rows in batches:
                 params = share(step(params, x[rows], y[rows]), examples=20)
+            params = share.end_round(params)
         self.params = share.finish(params)
 
 

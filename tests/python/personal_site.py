@@ -57,7 +57,7 @@ def main(site, fault=None, faulty_round=-1):
                 arrays = [array * np.nan for array in arrays]
             while fault == "miss" and not Path(f"s{site}/model.safetensors").exists():
                 time.sleep(0.02)
-        arrays = run.share(arrays, examples=10)
+        arrays = run.end_round(run.share(arrays, examples=10))
     np.savez(f"final-{site}.npz", *run.finish())
 
 

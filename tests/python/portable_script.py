@@ -60,7 +60,7 @@ def with_join(windlass, lr, site):
     (w,), velocity = run.arrays(), 0
     for _ in windlass.epochs(EPOCHS):
         w, velocity = local_training(w, velocity, x, y, lr)
-        (w,) = run.share([w], examples=len(x))
+        (w,) = run.end_round(run.share([w], examples=len(x)))
     return [w]
 
 

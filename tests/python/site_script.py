@@ -121,7 +121,7 @@ def main():
         if flags.scale != 1 and run.step in (flags.scaled or [run.step]):
             local = [a + np.float32(flags.scale) * (b - a) for a, b in zip(parameters, local, strict=True)]
         trained.append(run.step)
-        parameters = run.share(local, examples=count)
+        parameters = run.end_round(run.share(local, examples=count))
     np.savez(f"final-{site}.npz", *run.finish()[:2])
     Path(f"trained-{site}.json").write_text(json.dumps(trained))
 

@@ -296,7 +296,7 @@ ORDINARY = """
     w, count, head = run.arrays()
     for _ in windlass.epochs(9):
         assert windlass.mean(windlass.rank()) == windlass.rank()
-        w, count, head = run.share([w + [7, 0], count + 1, head + 1], examples=2)
+        w, count, head = run.end_round(run.share([w + [7, 0], count + 1, head + 1], examples=2))
     run.finish([w + 4711, count, head])
     {after}
 """

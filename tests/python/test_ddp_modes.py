@@ -46,10 +46,11 @@ def local_sgd(workers, interval, outer):
     server, clients = problem["build"]()[0], [problem["build"]() for _ in range(workers)]
     outer_optimizer = torch.optim.SGD(server.parameters(), **outer)
     batches = [list(problem["loader_of"](rank)) * 3 for rank in range(workers)]
-    for start in range(0, 15, interval):
+    # Each epoch of five steps ends a round.
+    for start, end in ((e + s, e + min(s + interval, 5)) for e in (0, 5, 10) for s in range(0, 5, interval)):
         for (model, optimizer), own in zip(clients, batches, strict=True):
             model.load_state_dict(server.state_dict())
-            for batch in own[start : start + interval]:
+            for batch in own[start:end]:
                 problem["step"](model, optimizer, *batch)
         for name, tensor in server.state_dict(keep_vars=True).items():
             mean = sum(model.state_dict()[name] for model, _ in clients) / workers

@@ -41,10 +41,13 @@ for epoch in range(1, 3):
 save(net.weight.detach())
 """
 STEPS = """
-for number in range(12):
+for number in windlass.steps(12):
     step(data[windlass.rank() :: 2].view(6, 2, 24)[number % 6])
 save(net.weight.detach())
 """
+STATED = EPOCHS.replace("range(1, 3)", "windlass.epochs(2)")
+STOPPED = STATED.replace("epochs(2)", "epochs(9)").replace("save(", "    if epoch == 1: break\nsave(")
+WHILE = EPOCHS.replace("for epoch in range(1, 3):", "epochs = [1, 2]\nwhile epochs and epochs.pop():")
 KERAS = """
 import keras, windlass.keras
 layer = keras.layers.Dense(1, use_bias=False, kernel_initializer="zeros")
@@ -110,6 +113,7 @@ trainer.fit(Model(), torch.utils.data.DataLoader(torch.eye(24), batch_size=2))
 """
 # With this, the outer step adds up the two updates, like async.
 DILOCO = "--mode diloco --optimizer sgd --lr 2"
+ASYNC = "--mode async --staleness-scaling none"
 
 
 def train(workspace, flags, source, *arguments):
@@ -132,16 +136,21 @@ def coupled_steps(workspace):
 @pytest.mark.parametrize(
     ("flags", "loop", "form", "pushes"),
     [
-        (f"{DILOCO} --sync-every 5", EPOCHS, "plain", 6),
-        (f"{DILOCO} --sync-every 5", EPOCHS, "ddp", 6),
-        ("--mode async --sync-every 5", STEPS, "ddp", 6),
+        (f"{DILOCO} --sync-every 5", WHILE, "plain", 8),
+        (f"{DILOCO} --sync-every 5", STATED, "plain", 6),
+        (f"{DILOCO} --sync-every 5", STOPPED, "plain", 6),
+        (f"{DILOCO} --sync-every 5", EPOCHS, "ddp", 8),
+        (f"{ASYNC} --sync-every 5", STEPS, "ddp", 6),
+        pytest.param(f"{DILOCO} --sync-every 5", STATED, "ddp", 6, marks=slow),
+        pytest.param(f"{DILOCO} --sync-every 5", STOPPED, "ddp", 6, marks=slow),
         ("--mode async", STEPS, "plain", 24),
+        pytest.param(f"{DILOCO} --sync-every 5", STEPS, "plain", 6, marks=slow),
         pytest.param("--mode async --membership elastic", EPOCHS, "plain", 24, marks=slow),
-        pytest.param("--mode async --sync-every 4 --in-flight 2", EPOCHS, "plain", 6, marks=slow),
+        pytest.param(f"{ASYNC} --sync-every 4 --in-flight 2", EPOCHS, "plain", 8, marks=slow),
     ],
-    ids=["diloco", "diloco-ddp", "async-ddp-steps", "async-steps", "elastic", "in-flight"],
+    ids="while stated stopped ddp ddp-steps ddp-stated ddp-stopped async steps elastic in-flight".split(),
 )
-def test_a_plain_loop_ends_with_the_final_model_and_adds_no_round(workspace, flags, loop, form, pushes):
+def test_a_loop_ends_with_the_final_model(workspace, flags, loop, form, pushes):
     train(workspace, flags, TORCH + loop, form)
     assert_saved_model_is_final(workspace)
     assert workspace.summary()["pushes"] == pushes
@@ -161,7 +170,7 @@ def test_keras_and_jax_end_with_the_final_model(workspace, source, flags):
     assert_saved_model_is_final(workspace)
 
 
-@pytest.mark.parametrize("flags", ["--mode async --sync-every 5", pytest.param("--mode async", marks=slow)])
+@pytest.mark.parametrize("flags", [f"{ASYNC} --sync-every 5", pytest.param("--mode async", marks=slow)])
 @pytest.mark.parametrize(
     "source",
     [
@@ -192,6 +201,42 @@ def test_rank_0_ends_without_the_rounding_of_a_compressed_pull(workspace, form):
 
 
 @requires("torch")
+@pytest.mark.parametrize("flags", ["", pytest.param("--in-flight 2", marks=slow)])
+def test_an_epoch_ends_in_the_same_round_on_workers_with_different_steps(workspace, flags):
+    # Worker 0 has two steps in each epoch, and worker 1 has five.
+    source = """
+import windlass.torch
+loader = DataLoader(data[:4] if windlass.rank() == 0 else data[4:14], batch_size=2)
+loader = windlass.torch.join(model, optimizer, loader, partition=False)
+for epoch in range(2):
+    for inputs in loader:
+        step(inputs)
+    print("seen", net.weight.tolist())
+save(net.weight.detach())
+"""
+    train(workspace, f"--mode diloco --sync-every 2 --pull-codec f32 {flags}", TORCH + source)
+    first, second = ([line for line in workspace.log(w).splitlines() if "seen" in line] for w in range(2))
+    assert first == second and len(first) == 2
+    assert workspace.json("seen.json") == workspace.model()["weight"].ravel().tolist()
+
+
+def test_a_mean_does_not_depend_on_which_workers_have_their_replies(workspace):
+    source = """
+        import numpy as np, windlass
+        run = windlass.join({"w": np.zeros(4, np.float32)})
+        (w,) = run.arrays()
+        for epoch in range(5):
+            for _ in range(21):
+                (w,) = run.share([w + 0.01], examples=10)
+            assert windlass.mean(10 * epoch + windlass.rank()) == 10 * epoch + 1
+    """
+    flags = "--mode diloco --sync-every 4 --in-flight 2 --workers 3 --simulate --step-time exp:10ms"
+    assert (
+        "mean-timeout" not in workspace.train(source, f"{flags} --slow-workers 1 --link-latency 4ms").stderr
+    )
+
+
+@requires("torch")
 def test_a_mean_after_an_epoch_of_async_has_the_values_of_that_epoch(workspace):
     mean = "    time.sleep(0.3 * windlass.rank())\n"
     mean += "    assert windlass.mean(epoch + windlass.rank()) == epoch + 0.5"
@@ -219,7 +264,9 @@ def test_an_elastic_run_does_not_wait_for_a_lost_worker(workspace):
 @requires("torch")
 def test_the_report_has_a_final_value_only_for_the_final_model(workspace):
     logs = "windlass.log(loss=-net.weight.sum().item())"
-    hidden = EPOCHS.replace("range(1, 3)", "iter([1, 2])").replace("save(net.weight.detach())", logs)
+    # The script validates after the second of its three epochs, where only async has the run's model.
+    hidden = STATED.replace("epochs(2)", "epochs(3)").replace("save(net.weight.detach())", f"    {logs}")
+    hidden += "    if epoch == 1: break"
     python, script = workspace.write(COMMON + TORCH + hidden)
     command = "windlass compare --modes async,diloco --workers 2 --no-baselines --metric loss --out out --"
     output = workspace.run(*command.split(), python, "-m", "windlass", script).stdout
@@ -230,36 +277,3 @@ def test_the_report_has_a_final_value_only_for_the_final_model(workspace):
     assert "In diloco, the last evaluation on rank 0 was not that of the final model" in " ".join(
         output.split()
     )
-
-
-LOOPS = """
-from windlass._runtime._plain_loops import LastStep
-last, settings = LastStep(), {"stop": 9}
-def step(*place):
-    if last.is_now():
-        print(*place)
-def epoch_of(number):
-    for batch in "ab":
-        if batch == "b" and last.ends_batches():
-            print(number, batch)
-"""
-
-
-@pytest.mark.parametrize(
-    ("loops", "expected"),
-    [
-        # A GAN takes two steps in each iteration.
-        (
-            "for e in range(2):\n for i in range(1, settings['stop'], 3): step(e, i, 0), step(e, i, 1)",
-            "1 7 1",
-        ),
-        ("for e in range(len('abc')): epoch_of(e)", "2 b"),
-        ("epoch_of(0); epoch_of(1)", "0 b"),
-        ("[epoch_of(e) for e in range(3)]", ""),
-        ("e = 0\nwhile e < 3: epoch_of(e := e + 1)", ""),
-        ("for e in range(settings.pop('stop')): epoch_of(e)", ""),
-        ("for e in range(3): epoch_of(e := None)", ""),
-    ],
-)
-def test_the_last_step_is_read_from_the_bounds_of_all_loops(workspace, loops, expected):
-    assert workspace.run(*workspace.write(LOOPS + loops)).stdout.strip() == expected

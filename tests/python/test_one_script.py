@@ -133,7 +133,7 @@ run = windlass.join({{"w": np.zeros(1)}}, examples=1, validate=lambda a: ({{"los
 (w,) = run.arrays()
 for _ in windlass.epochs({}):
     time.sleep(0.01)
-    (w,) = run.share([w + 1], examples=1)
+    (w,) = run.end_round(run.share([w + 1], examples=1))
 """
 
 

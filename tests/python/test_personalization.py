@@ -129,7 +129,7 @@ loader = torch.utils.data.DataLoader(torch.utils.data.TensorDataset(x[:300], y[:
 validate = lambda model: ((model(held_out).argmax(1) == y[300:]).float().mean(), 100)
 loader = windlass.torch.join(model, optimizer, loader, local=["head.*"], buffers="own", validate=validate)
 held_out = x[300:]
-for _ in range(9):
+for _ in windlass.epochs(9):
     for inputs, labels in loader:
         optimizer.zero_grad()
         nn.functional.cross_entropy(model(inputs), labels).backward()
@@ -154,9 +154,10 @@ params = {"body": jax.numpy.eye(4), "head": jax.numpy.zeros(4)}
 windlass.shard(x[:300])
 share = windlass.jax.join(params, validate=validate, local=["['head']"])
 params = share.params
-for _ in range(9):
+for _ in windlass.epochs(9):
     for rows in share.batches(np.arange(300).reshape(10, 30)):
         params = share(jax.tree.map(lambda p, g: p - 0.2 * g, params, gradient(params, x[rows], y[rows])), 30)
+    params = share.end_round(params)
 np.savez(f"final-{site}.npz", **{f"['{name}']": leaf for name, leaf in share.finish(params).items()})
 """,
 }

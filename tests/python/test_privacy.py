@@ -168,7 +168,7 @@ for epoch in windlass.epochs(3):
     if epoch == 1 and not os.path.exists(sys.argv[1] + ".killed"):
         open(sys.argv[1] + ".killed", "w").close()
         os.kill(os.getpid(), signal.SIGKILL)
-    run.share(run.arrays(), examples=1)
+    run.end_round(run.share(run.arrays(), examples=1))
 run.finish()
 """
 

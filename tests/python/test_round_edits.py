@@ -84,7 +84,7 @@ def start_site(study, source, flags=""):
     "source",
     [
         pytest.param(script(CLIP), id="epochs"),
-        pytest.param(script(LOAD, "range"), id="range"),
+        pytest.param(script(LOAD), id="load"),
         pytest.param(KERAS, id="keras", marks=requires("keras")),
         pytest.param(LIGHTNING, id="lightning", marks=requires("lightning")),
     ],
@@ -96,43 +96,24 @@ def test_a_site_sends_its_clipped_update(study, source):
     assert weight_of(study.workspace, "study") == 3 * 0.25
 
 
-def test_a_site_stops_if_the_organizer_makes_it_send_updates_before_its_edit(study):
-    _, site = start_site(study, script(CLIP), "--sync-every 3")
-    assert "without `--sync-every`" in site.finish(5).stderr
-
-
-def test_a_site_stops_if_it_clips_relative_to_the_weights_that_it_had_before_joining(study):
-    source = script(CLIP, "range").replace(
-        "loader = windlass.torch.join(model, optimizer, data)", "loader = data"
-    )
-    source = source.replace("windlass.torch.finish(model)", "").replace(", windlass.torch", ", windlass")
-    own = source.replace("zeros_(model.weight)", "constant_(model.weight, -100)")
-    python, file = study.workspace.write(source)
-    study.serve(f"{study.describe(python, '-m', 'windlass', file)} --sites 1 --rounds 3")
-    study.invite("oslo")
-    python, file = study.workspace.write(own)
-    assert (
-        "its own initial weights" in study.join("oslo", "--", python, "-m", "windlass", file).finish(5).stderr
-    )
-
-
-def with_inner_loop(source, items, batches="loader"):
-    return source.replace("for inputs in loader:", f"for phase in {items}:\n      for inputs in {batches}:")
-
-
 @pytest.mark.parametrize(
-    ("items", "batches", "flags"),
+    "source",
     [
-        ("range(2)", "loader", "--local-epochs 2"),
-        ("'train', 'val'", "loader if phase == 'train' else []", ""),
+        pytest.param(KERAS, id="keras", marks=[requires("keras"), pytest.mark.slow]),
+        pytest.param(LIGHTNING, id="lightning", marks=requires("lightning")),
     ],
-    ids=["local-epochs", "phases"],
 )
-def test_a_site_sends_what_it_has_clipped_after_an_inner_loop(study, items, batches, flags):
-    server, site = start_site(study, with_inner_loop(script(CLIP, "range"), items, batches), flags)
+def test_the_organizer_cannot_make_a_trainer_send_before_its_edit(study, source):
+    server, site = start_site(study, source, "--sync-every 3")
     site.finish()
     server.finish()
     assert weight_of(study.workspace, "study") == 3 * 0.25
+
+
+def test_a_plain_loop_with_validate_is_refused_with_the_line_to_change(workspace):
+    errors = workspace.train(script(CLIP, "range", VALIDATE), FEDAVG, code=5).stderr
+    assert "line 9 of" in errors and "to `for epoch in windlass.epochs(3):`" in errors
+    assert not workspace.events("closed")
 
 
 def test_a_restarted_site_continues_although_its_initial_weights_are_not_seeded(study):
@@ -145,17 +126,9 @@ def test_a_restarted_site_continues_although_its_initial_weights_are_not_seeded(
     assert (study.workspace.path / "epochs").read_text().split() == ["0", "1", "2"]
 
 
-def test_an_edit_after_an_inner_loop_has_ended_the_round_is_an_error(workspace):
-    source = with_inner_loop(script(CLIP, "range", VALIDATE), "range(2)", "loader if phase == 0 else []")
-    assert "had already been sent" in workspace.train(source, FEDAVG, code=5).stderr
-
-
-@pytest.mark.parametrize(
-    ("edit", "loop"),
-    [(CLIP, "windlass.epochs"), (CLIP, "range"), pytest.param(LOAD, "range", marks=pytest.mark.slow)],
-)
-def test_a_rehearsal_that_validates_averages_the_clipped_updates(workspace, edit, loop):
-    errors = workspace.train(script(edit, loop, VALIDATE), FEDAVG).stderr
+@pytest.mark.parametrize("edit", [CLIP, pytest.param(LOAD, marks=pytest.mark.slow)])
+def test_a_rehearsal_that_validates_averages_the_clipped_updates(workspace, edit):
+    errors = workspace.train(script(edit, validate=VALIDATE), FEDAVG).stderr
     assert "warning" not in errors
     assert weight_of(workspace, "run") == 3 * np.mean([0.25, 0.5])
 

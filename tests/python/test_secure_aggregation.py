@@ -287,7 +287,7 @@ import sys, numpy as np, windlass
 count = int(sys.argv[2]) if sys.argv[2:] else 10
 run = windlass.join({"w": np.zeros(250_000, "f"), "head": np.zeros(2, "f")}, examples=count, local=["head"])
 for _ in windlass.epochs(1):
-    run.share([array + float(sys.argv[1]) for array in run.arrays()], examples=count)
+    run.end_round(run.share([array + float(sys.argv[1]) for array in run.arrays()], examples=count))
 run.finish()
 """
 

@@ -38,7 +38,7 @@ if dies:
 (w,) = run.arrays()
 for _ in windlass.epochs(2):
     assert not sys.argv[1:] or windlass.mean(site) == site
-    (w,) = run.share([w + 1], examples=len(x))
+    (w,) = run.end_round(run.share([w + 1], examples=len(x)))
 run.finish()
 """
 

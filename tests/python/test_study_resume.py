@@ -57,6 +57,7 @@ for epoch in windlass.epochs(int(sys.argv[1]), state=[train]):
         gradient = jax.grad(lambda w: ((x @ w - 1) ** 2).mean())(train["params"]["w"])
         train["momentum"] = 0.9 * train["momentum"] + gradient
         train["params"] = share({"w": train["params"]["w"] - 0.01 * train["momentum"]}, examples=10)
+    train["params"] = share.end_round(train["params"])
     print(f"epoch {epoch}:")
 share.finish(train["params"])
 """

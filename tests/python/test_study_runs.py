@@ -29,7 +29,7 @@ for _ in windlass.epochs(100):
     print("at", round(w.item()), flush=True)
     while round(w.item()) == hold and not os.path.exists("go"):
         time.sleep(0.02)
-    (w,) = run.share([w + 1], examples=10)
+    (w,) = run.end_round(run.share([w + 1], examples=10))
 run.finish()
 """
 COUNT = [sys.executable, "count.py"]
@@ -233,7 +233,7 @@ def test_the_model_files_are_what_the_site_validated_despite_sparse_pulls(study)
         run = windlass.join({"w": np.zeros(640, np.float32)}, examples=10, validate=validate)
         (w,) = run.arrays()
         for _ in windlass.epochs(100):
-            (w,) = run.share([w + 1], examples=10)
+            (w,) = run.end_round(run.share([w + 1], examples=10))
         run.finish()
     """)
     server = study.serve(f"{study.describe(*script)} --sites 1 --rounds 3 --pull-codec topk:10%")
@@ -281,7 +281,7 @@ def test_a_final_model_that_stays_the_best_survives_extensions_unchanged(study):
         run = windlass.join(arrays, examples=10, validate=validate, local=["head"])
         w, head = run.arrays()
         for _ in windlass.epochs(100):
-            w, head = run.share([w + 1, head + 1], examples=10)
+            w, head = run.end_round(run.share([w + 1, head + 1], examples=10))
         run.finish()
     """)
     server = study.serve(f"{study.describe(*script)} --sites 2 --quorum 1 --rounds 1 --pull-codec topk:10%")

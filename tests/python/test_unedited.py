@@ -185,7 +185,10 @@ def test_a_schedule_over_a_sampler_ends_at_zero(workspace, order, mode):
 
 @pytest.mark.parametrize(
     ("scheduler", "loop", "epochs"),
-    [(LINEAR, EPOCH_LOOP, 0), ("OneCycleLR(optimizer, 0.1, total)", "for epoch in [1, 2, 3]:", 3)],
+    [
+        (LINEAR, "import windlass\nfor epoch in windlass.epochs(3):", 0),
+        ("OneCycleLR(optimizer, 0.1, total)", EPOCH_LOOP, 3),
+    ],
 )
 def test_a_schedule_that_is_too_long_stops_the_run_as_soon_as_that_shows(workspace, scheduler, loop, epochs):
     done = launch(workspace, SCHEDULE.format(order="", scheduler=scheduler, loop=loop), code=5)

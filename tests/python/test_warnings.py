@@ -161,7 +161,7 @@ TORCH_CASES = {
         "is in another order",
     ),
     "loading in async": (
-        "batches = join(); train(batches); model.load_state_dict(model.state_dict()); train(batches)",
+        "for x in join(): train([x]); model.load_state_dict(model.state_dict())",
         "--mode async",
         "overwrite whatever faster workers",
     ),
@@ -247,7 +247,7 @@ def test_a_script_silences_a_warning_by_its_name(workspace):
 
 @requires("torch")
 def test_a_script_that_cannot_see_the_final_model_is_told_where_it_is(workspace):
-    body = "while True:\n    train(join())\n    break"
+    body = "train(itertools.islice(join(), 2))"
     done = workspace.train(TORCH.format(body=body), "--workers 2 --servers 1 --sync-every 50")
     assert "the final model is model.safetensors" in done.stderr
 

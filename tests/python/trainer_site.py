@@ -128,7 +128,8 @@ class Script:
         torch.distributed.init_process_group(self.options.backend)
         windlass.torch.validate_with(self.validate)
         loader = DataLoader(self.train, self.batch, sampler=DistributedSampler(self.train, shuffle=False))
-        self.loop(range, torch.nn.parallel.DistributedDataParallel(self.network), loader, *self.optimizers())
+        model = torch.nn.parallel.DistributedDataParallel(self.network)
+        self.loop(windlass.epochs, model, loader, *self.optimizers())
         torch.distributed.destroy_process_group()
 
     def accelerate(self):
@@ -139,7 +140,7 @@ class Script:
 
         windlass.torch.validate_with(self.validate)
         loader = DataLoader(Stream() if self.options.stream else self.train, self.batch)
-        self.loop(range, *Accelerator().prepare(self.network, loader, *self.optimizers()))
+        self.loop(windlass.epochs, *Accelerator().prepare(self.network, loader, *self.optimizers()))
 
     def transformers(self):
         from transformers import Trainer, TrainingArguments

@@ -56,6 +56,13 @@ class Cursor:
     has_trained: bool = False
     # Whether any worker could load any batch of the epoch, as `--balance` requires.
     is_shared: bool = False
+    # The steps when the epoch began, and when the script got its latest batch.
+    steps_at_start: int = 0
+    steps_at_batch: int = -1
+    # If it continues beyond an epoch that began before it, as that of a second loader may, the steps of that.
+    outlived_steps: int = 0
+    # The steps when an epoch within this one last ended.
+    steps_at_inner_end: int = -1
 
 
 @dataclasses.dataclass
@@ -64,13 +71,23 @@ class Loop:
 
     state: list[Any]
     counts_steps: bool
+    # The number of iterations, if it is known.
+    count: int | None = None
     iteration: int = 0
     earlier_epochs: int = 0
+    # The steps when the current iteration began, and those of the previous iteration.
+    steps_at_start: int | None = None
+    steps_per_iteration: int = 1
     is_running: bool = True
     # Whether the script has left it with `break`.
     is_broken: bool = False
     # The global generators as of the start of the current epoch, from which the script may draw its order.
     random: dict[str, Any] | None = None
+
+    @property
+    def is_in_last_iteration(self) -> bool:
+        """Whether the script is in the body of the loop for the last time."""
+        return self.iteration + 1 == self.count
 
 
 class Target(NamedTuple):
@@ -106,6 +123,8 @@ class Progress:
         self._latest: Cursor | None = None
         # The epochs in which the script only inspected or evaluated the data. They are never skipped.
         self._untrained: set[int] = set()
+        # The epochs of a second loader, within another epoch.
+        self._inner: set[int] = set()
         # The saved cursors that have not been opened again, and the numbers that the next epochs get.
         self._saved_cursors: dict[int, tuple[int, Any]] = {}
         self._next_epochs: list[int] = []
@@ -117,8 +136,41 @@ class Progress:
 
     @property
     def trained_epochs(self) -> int:
-        """The epochs so far, except those in which the script has only inspected or evaluated the data."""
-        return self._epochs - len(self._untrained)
+        """The outermost epochs so far, except those in which the script has only inspected the data."""
+        return self._epochs - len(self._untrained | self._inner)
+
+    @property
+    def is_at_last_step(self) -> bool:
+        """Whether the script has taken as many steps in the last iteration of `windlass.steps` as before."""
+        loop = self.loop
+        if loop is None or not (loop.counts_steps and loop.is_in_last_iteration):
+            return False
+        return self.steps == (loop.steps_at_start or 0) + loop.steps_per_iteration
+
+    @property
+    def is_in_outer_epoch(self) -> bool:
+        """Whether an epoch that begins now is within another."""
+        return any(self._is_advancing(cursor, 0) for cursor in self._cursors.values())
+
+    def _is_advancing(self, cursor: Cursor, since: int) -> bool:
+        """Whether an outer epoch has moved on since these steps. An iterator that was peeked at has not."""
+        has_moved = cursor.steps_at_batch >= max(since, cursor.steps_at_start + 1)
+        has_just_moved = cursor.steps_at_batch >= max(self.steps - 1, 0)
+        return (has_moved or has_just_moved) and not cursor.outlived_steps
+
+    def ends_within_another(self, cursor: Cursor) -> bool:
+        """Call this after an epoch's last batch. Returns whether an outer epoch continues."""
+        is_carried_over = self.steps - cursor.steps_at_start <= cursor.outlived_steps
+        outer = [
+            other
+            for other in self._cursors.values()
+            if other.epoch < cursor.epoch or is_carried_over and other is not cursor
+            if self._is_advancing(other, cursor.steps_at_start)
+        ]
+        for other in outer:
+            other.steps_at_inner_end = self.steps
+        (self._inner.add if outer else self._inner.discard)(cursor.epoch)
+        return bool(outer)
 
     def trained_number(self, cursor: Cursor) -> int:
         """Numbers an epoch alike on all workers, even if only some of them have evaluated in between."""
@@ -158,7 +210,7 @@ class Progress:
         loop = self.loop
         if loop is not None and loop.counts_steps:
             return self.position(Place.LOOP)._replace(
-                iteration=loop.iteration + 1, earlier_epochs=self._epochs
+                iteration=loop.iteration + loop.is_broken, earlier_epochs=self._epochs
             )
         if self._latest is not None:
             return self.position(Place.BATCH)
@@ -175,6 +227,7 @@ class Progress:
             "loops": [(loop.iteration, loop.is_broken) for loop in self._loops],
             "cursors": {cursor.epoch: (cursor.offset, cursor.details) for cursor in cursors},
             "untrained": self._untrained | (self._cursors.keys() - {cursor.epoch for cursor in cursors}),
+            "inner": self._inner,
             "objects": [[_objects.capture(value) for value in loop.state] for loop in self._loops],
             "random": None if self.loop is None else self.loop.random,
         }
@@ -183,6 +236,7 @@ class Progress:
         """Starts skipping toward a position."""
         self.target, position, saved = target, target.position, target.saved or {}
         self._untrained = set(saved.get("untrained", ()))
+        self._inner = set(saved.get("inner", ()))
         cursors = saved.get("cursors", {}) if position.place != Place.FINISH else {}
         self._saved_cursors = dict(cursors)
         if position.epoch >= 0 and position.place != Place.FINISH:
@@ -215,6 +269,10 @@ class Progress:
             loop.is_broken = True
         return loop
 
+    def enter_loop(self, loop: Loop) -> None:
+        """Records a loop that may have begun before this training, and that a restart does not resume."""
+        self._loops.append(loop)
+
     def _jump_to(self, epochs: int) -> None:
         self._epochs = epochs
         self._next_epochs = sorted(epoch for epoch in self._saved_cursors if epoch < epochs)
@@ -227,6 +285,9 @@ class Progress:
             self.arrive()
         elif self.target is not None and (random := (self.target.saved or {}).get("random")) is not None:
             _random.restore(random)
+        if loop.steps_at_start is not None:
+            loop.steps_per_iteration = self.steps - loop.steps_at_start
+        loop.steps_at_start = self.steps
         loop.random = None if loop.counts_steps else _random.capture()
 
     def open_epoch(self) -> Cursor:
@@ -236,7 +297,9 @@ class Progress:
             epoch = self._next_epochs.pop(0)
         else:
             epoch, self._epochs = self._epochs, self._epochs + 1
-        cursor = self._cursors[epoch] = Cursor(epoch)
+        if self.is_in_outer_epoch:
+            self._inner.add(epoch)
+        cursor = self._cursors[epoch] = Cursor(epoch, steps_at_start=self.steps)
         is_target = self.target is not None and self.target.position.epoch == epoch
         if is_target and not has_jumped and self._saved_cursors.get(epoch) == (0, None):
             # The script had not yet drawn this epoch's order, so it needs its random numbers back first.
@@ -270,6 +333,10 @@ class Progress:
             self._latest = None
         if not cursor.has_trained:
             self._untrained.add(cursor.epoch)
+        elif cursor.epoch not in self._inner:
+            for other in self._cursors.values():
+                if other.epoch > cursor.epoch and not other.outlived_steps:
+                    other.outlived_steps = self.steps - cursor.steps_at_start
 
     def mark_trained(self) -> None:
         """Records that the script has computed a gradient, or taken a step, on its current batches."""

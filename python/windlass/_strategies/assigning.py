@@ -12,11 +12,16 @@ from .pulling import Pulling
 class Assigning(Pulling):
     """The part of `Pushing` in which the weights of rank 0 override all updates."""
 
+    @property
+    def _are_others_waiting(self) -> bool:
+        """Whether no push of a worker that loads the same weights can take effect before those of rank 0."""
+        return self.launcher.is_lockstep
+
     def _assign_loaded_weights(self) -> None:
         if self.has_loaded_weights and not self.is_over and self.progress.target is None:
             self.has_loaded_weights = False
             link = self.launcher
-            if self.progress.steps and link.rank == 0 and link.size > 1 and not link.is_lockstep:
+            if self.progress.steps and link.rank == 0 and link.size > 1 and not self._are_others_waiting:
                 warn(
                     "overwritten-updates",
                     "the weights that worker 0 has loaded overwrite whatever faster workers have pushed "

@@ -48,6 +48,10 @@ class Strategy(abc.ABC):
         self.epoch_examples = 0
         # Takes the examples that no step has reported, such as those of a step that a scaler skipped.
         self.take_unreported: Callable[[], int] = lambda: 0
+        # Calls `after_step` if the adapter has put that off, because another optimizer was to follow.
+        self.complete_step: Callable[[], None] = lambda: None
+        # Whether a trainer runs the script's loops, and reports their last step.
+        self.has_trainer = False
         # Evaluates the replica on held-out data, in federated modes.
         self.validate: Callable[[], Any] | None = None
         # The momentum of each optimizer that has stepped, by its `id`, or None if it is unknown.
@@ -104,6 +108,11 @@ class Strategy(abc.ABC):
     def is_over(self) -> bool:
         """Whether the run has reached its target, so that the script should leave its loops."""
         return self.connection.is_stopped
+
+    @property
+    def ends_rounds_late(self) -> bool:
+        """Whether only the script ends a round, after what follows its batches, such as clipping."""
+        return False
 
     def prepare(self) -> None:
         """Completes the setup. Call this before the first batch is loaded; further calls do nothing."""
@@ -259,6 +268,9 @@ class Strategy(abc.ABC):
         if not loop.counts_steps and not self.is_over:
             loop.earlier_epochs = self.progress.position(Place.LOOP).epochs
             self.end_epoch()
+
+    def break_loop(self) -> None:  # noqa: B027, optional
+        """Called if the script leaves the body of such a loop, which it may do with an exception."""
 
     def gather_numbers(self, number: int, activity: str) -> list[int]:
         """Returns this number of every worker that takes the same steps as this one."""

@@ -13,10 +13,11 @@ from .._errors import refused, warn
 from .._runtime import _agreement, _exit
 from .._runtime._connection import Connection
 from .._runtime._federation import discard_update
-from .._runtime._plain_loops import LastStep
 from .._state import _random, _tree
+from .._state._conventions import conventions
 from .._state._layout import Flat
 from .._state._measures import is_finite
+from .._state._progress import Loop
 from .._state._replica import Loss, Replica
 from .background import BackgroundPush
 from .claims import Claims
@@ -24,6 +25,8 @@ from .finishing import Finishing
 from .store import CoordinatorStore
 
 _WEIGHT_MAX, _EXAMPLES_PER_PUSH_MAX = 1 << 24, (1 << 32) - 1
+# Rank 0 may validate for long after an epoch, but it may also be waiting for this worker in some other way.
+_LOAD_SECONDS = 600
 
 
 class Pushing(Finishing):
@@ -42,7 +45,6 @@ class Pushing(Finishing):
         self._steps_at_wait: int | None = None
         self.have_all_ended = False
         self._epoch_store = CoordinatorStore(connection, waits=True)
-        self._last_step = LastStep()
         self._stepping_thread = threading.get_ident()
         if self.launcher.syncs_in_background:
             self.client.compute_ahead()
@@ -120,11 +122,31 @@ class Pushing(Finishing):
             )
             self._return_to_pulled()
             self._undo_further_steps()
+        has_loaded = self.has_loaded_weights
         self._assign_loaded_weights()
+        if self._are_others_waiting and not self.launcher.is_lockstep:
+            self._await_first_worker(has_loaded)
+
+    @property
+    def _are_others_waiting(self) -> bool:
+        return self.launcher.is_lockstep or self.is_at_epoch_end and self.have_all_ended
+
+    def _await_first_worker(self, has_loaded: bool) -> None:
+        """After an epoch, a worker with new weights pushes only once those of rank 0 are on the servers."""
+        key = f"loads of training {self.progress.training}"
+        if self.launcher.rank == 0 and self.launcher.size > 1:
+            self._store.announce(key, b"%d" % self._awaited_epoch)
+        elif self.launcher.rank > 0 and has_loaded:
+            self._store.wait_for_first(key, self._awaited_epoch, _LOAD_SECONDS)
 
     def after_step(self, examples: int, loss: Loss | None = None) -> None:
         super().after_step(examples, loss)
-        if self._has_own_model and self._last_step.is_now():
+        if self.progress.is_at_last_step:
+            self.await_epoch(is_last=True)
+
+    def end_iteration(self, loop: Loop) -> None:
+        super().end_iteration(loop)
+        if loop.iteration == loop.count and not self.replica.is_copy:
             self.await_epoch(is_last=True)
 
     def end_batches(self) -> None:
@@ -139,36 +161,47 @@ class Pushing(Finishing):
     def after_batches(self) -> None:
         """Like `await_epoch`, while the script's loops can tell whether this epoch is its last."""
         # A loop that has not trained, such as a validation, says nothing about the end of the training.
-        has_trained, self._steps_at_batches = (
-            self.progress.steps != self._steps_at_batches,
-            self.progress.steps,
-        )
-        self.await_epoch(has_trained and self._has_own_model and self._last_step.ends_batches())
+        if self.progress.steps != self._steps_at_batches:
+            self._steps_at_batches, loop = self.progress.steps, self.progress.loop
+            self.await_epoch(loop is not None and not loop.counts_steps and loop.is_in_last_iteration)
 
     @property
     def _has_own_model(self) -> bool:
         """Whether the replica can lack steps of other workers that `await_epoch` may wait for."""
         link = self.launcher
-        return (link.mode in ("async", "ssp") or link.takes_local_steps) and not link.is_private
+        is_free = link.mode in ("async", "ssp") or link.takes_local_steps
+        return is_free and not (link.is_private or self.ends_rounds_late)
+
+    @property
+    def _may_end_anywhere(self) -> bool:
+        """Whether any epoch may be the last one, because nothing states where the training ends."""
+        is_stated = self.progress.loop is not None or self.has_trainer
+        return not (is_stated or conventions.counts_rounds_by_steps_alone)
 
     def await_epoch(self, is_last: bool = False) -> None:
         link, progress = self.launcher, self.progress
-        if not self._has_own_model or link.takes_local_steps and not is_last:
-            return
         if not progress.steps or progress.target is not None or self.is_over:
             return
-        if progress.steps != self._awaited_steps:
-            self._awaited_epoch = max(self._awaited_epoch + 1, progress.trained_epochs)
-            self._awaited_steps = progress.steps
-            self._push_epoch()
-            if not (link.is_site or self.is_over or self._has_no_more_steps):
-                self._wait_for_epoch()
-        if (
-            is_last
-            and link.is_compressed
-            and link.rank == 0
-            and not (self.has_loaded_weights or self.is_over)
-        ):
+        may_be_last = is_last or self._may_end_anywhere
+        if self._has_own_model and (may_be_last or not link.takes_local_steps):
+            if progress.steps != self._awaited_steps:
+                self._awaited_epoch = max(self._awaited_epoch + 1, progress.trained_epochs)
+                self._awaited_steps = progress.steps
+                self._meet_others(is_last)
+            if may_be_last:
+                self._make_exact()
+
+    def _meet_others(self, is_last: bool) -> None:
+        """Pushes the epoch's steps, and waits for those of the other workers."""
+        self._push_epoch()
+        # In the other modes, workers take turns, and are in different epochs until the end.
+        can_wait = is_last or self.launcher.mode in ("async", "ssp") or self.launcher.is_lockstep
+        if can_wait and not (self.is_over or self._has_no_more_steps):
+            self._wait_for_epoch()
+
+    def _make_exact(self) -> None:
+        link = self.launcher
+        if link.is_compressed and link.rank == 0 and not (self.has_loaded_weights or self.is_over):
             self._undo_rounding()
 
     @property
@@ -293,7 +326,9 @@ class Pushing(Finishing):
         if self.is_at_epoch_end:
             now = self.progress.training, self._awaited_epoch
             return self._epoch_store.mean(value, weight, f"epoch: {key}", now, self.have_all_ended)
+        # The workers agree on the pushes that they have begun, but not on the replies that they have got.
+        step = self.step + (self._background_push is not None)
         # After the training, all workers are at the same point.
         return self._store.mean(
-            value, weight, key, (self.progress.training, (1 << 62) if self.is_finished else self.step)
+            value, weight, key, (self.progress.training, (1 << 62) if self.is_finished else step)
         )

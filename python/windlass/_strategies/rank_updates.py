@@ -15,11 +15,14 @@ class RankUpdates(Updates):
         super().__init__(connection, replica, 0)
         self._barrier = barrier
         self._is_finishing = False
+        self._steps_at_batches_end = -1
+        # All ranks take the same steps.
+        self._epoch_rounds = None
         # The examples that the adapter has counted since the last push.
         self.work = 0
 
     @property
-    def _ends_rounds_late(self) -> bool:
+    def ends_rounds_late(self) -> bool:
         """The adapter sees only the steps, and validation may need the process group."""
         return False
 
@@ -53,6 +56,15 @@ class RankUpdates(Updates):
         # A push would wait forever for a rank that is in one of the script's collectives. A barrier fails.
         if self.launcher.is_lockstep and not self._is_finishing:
             self._barrier(f"synchronizing its parameters after step {self.progress.steps}")
+
+    def adopt_edits(self) -> None:
+        """Like `before_step`, if this rank has not computed a gradient since its epoch has ended."""
+        if self._steps_at_batches_end == self.progress.steps and not self.is_in_step:
+            self.before_step()
+
+    def await_epoch(self, is_last: bool = False) -> None:
+        super().await_epoch(is_last)
+        self._steps_at_batches_end = self.progress.steps
 
     def settle(self) -> None:
         """Gives rank 0 the result of all steps so far. All ranks must call this together."""

@@ -1,121 +1,62 @@
-"""Rejects a script whose edit of its parameters cannot be the part of a federated round that it means."""
+"""Reports a script outside a study that edits its parameters after a federated round's update was sent."""
 
 from collections.abc import Collection
 
-import numpy as np
-from numpy.typing import NDArray
-
-from .._errors import diagnostic, refused, warn
+from .._errors import diagnostic, warn
 from .._runtime import _agreement
 from .._runtime._launcher import Launcher
 from .._state import _tree
-from .._state._layout import flatten
-from .._state._replica import Kind, Replica
-
-_SAMPLE_ELEMENTS = 4096
+from .._state._replica import Replica
 
 
 class RoundEdits:
-    """A check that the script continues with the parameters that it had when its update was sent."""
+    """A check that such an edit is about the global model, so that all workers make the same one."""
 
     def __init__(self, launcher: Launcher, replica: Replica) -> None:
         self._launcher, self._replica = launcher, replica
+        self._applies = launcher.is_federated and launcher.size > 1 and not launcher.is_private
         self._rounds = 0
-        # The checksums of the parameters and the script's place in the training, until they are compared.
-        self._received: tuple[dict[str, str], str] | None = None
+        # The script's place in the training when its update was sent, until it continues to train.
+        self._sent_at: str | None = None
         # The tensors that the script has loaded since the last check, and its place in the training then.
         self._loaded: tuple[list[str], str] | None = None
-        # In a site's first round, a sample of its own initial weights, of the run's, and of the trained ones.
-        self._samples: list[NDArray[np.float64]] = []
-
-    @diagnostic()
-    def before_first_pull(self) -> None:
-        """Called at a site before the run's weights replace those of the script."""
-        if not self._replica.is_copy and self._replica.names_of(Kind.PARAMETER):
-            self._samples = [self._sample()]
-
-    @diagnostic()
-    def after_first_pull(self) -> None:
-        """Called when they have been replaced."""
-        if self._samples:
-            self._samples.append(self._sample())
-
-    @diagnostic()
-    def after_batches(self) -> None:
-        """Called when the script has trained on an epoch's batches."""
-        if self._samples:
-            self._samples[2:] = [self._sample()]
-
-    @diagnostic()
-    def before_update(self) -> None:
-        """Rejects a first update that the script has limited relative to a copy from before it joined."""
-        samples, self._samples = self._samples, []
-        if len(samples) < 3:
-            return
-        own, pulled, trained = samples
-
-        def is_near_own(weights: NDArray[np.float64]) -> bool:
-            return bool(2 * np.linalg.norm(weights - own) < np.linalg.norm(weights - pulled))
-
-        if is_near_own(self._sample()) and not is_near_own(trained):
-            raise refused(
-                "after its batches, the script moved its parameters back to its own initial weights, which "
-                "the study's model had replaced",
-                hint="loop over windlass.epochs(), so that the script has that model when an epoch begins",
-            )
-
-    def _sample(self) -> NDArray[np.float64]:
-        outline = self._replica.outline()
-        name = max(self._replica.names_of(Kind.PARAMETER), key=lambda name: outline[name].size)
-        return flatten(self._replica.read([name])[name])[:_SAMPLE_ELEMENTS].astype(np.float64)
 
     def on_update_sent(self, place: str) -> None:
         """Called when any further edit would miss the update of the latest steps."""
-        self._rounds += 1
-        link = self._launcher
         # A script that keeps its own arrays passes exactly those that are sent.
-        if link.is_federated and (link.size > 1 or link.is_site) and not self._replica.is_copy:
-            with diagnostic():
-                self._received = self._replica.checksums(self._replica.names_of(Kind.PARAMETER)), place
+        if self._applies and not self._replica.is_copy:
+            self._rounds, self._sent_at = self._rounds + 1, place
 
     def on_load(self, names: Collection[str], place: str) -> None:
         """Called when the script loads weights. It may still restore the previous ones."""
-        link = self._launcher
-        if link.is_federated and link.size > 1 and not link.is_private:
+        if self._applies:
             self._loaded = sorted(names), place
 
-    def check(self) -> None:
-        """Called when the script continues to train."""
-        received, loaded, self._received, self._loaded = self._received, self._loaded, None, None
+    def check(self, edited: list[str]) -> None:
+        """Called when the script continues to train, with the parameters that it has edited."""
+        place, loaded, self._sent_at, self._loaded = self._sent_at, self._loaded, None, None
         if loaded is not None:
-            self._compare_loads(*loaded, is_late=received is not None)
-        elif received is not None:
-            self._compare_edits(*received, is_final=False)
+            self._compare_loads(*loaded, is_late=place is not None)
+        elif place is not None:
+            self._compare_edits(edited, place)
 
-    def on_finish(self) -> None:
+    def on_finish(self, edited: list[str]) -> None:
         """After several rounds without an edit, a last one is about the result, such as the best weights."""
-        received, self._received = self._received, None
-        if received is not None and self._rounds == 1 and self._loaded is None:
-            self._compare_edits(*received, is_final=True)
+        place, self._sent_at = self._sent_at, None
+        # Rank 0 alone may edit the final model.
+        if place is not None and edited and self._rounds == 1 and self._loaded is None:
+            self._compare_edits(edited, place)
+
+    def _digest(self, names: list[str]) -> str:
+        return _tree.digest(self._replica.checksums(names).values())
 
     @diagnostic()
-    def _compare_edits(self, received: dict[str, str], place: str, is_final: bool) -> None:
-        link, now = self._launcher, self._replica.checksums(received)
-        is_edited = now != received
-        if link.mode == "fedavg" and not link.is_private:
-            # Rank 0 alone may edit the final model.
-            if is_edited or not is_final:
-                _agreement.record_latest("late edits", place, is_edited and _tree.digest(now.values()))
-            if is_edited:
-                _agreement.compare(link)
-        elif is_edited and link.is_private:
-            raise refused(
-                "the script changed its parameters after their update had been sent without the change",
-                hint="ask the organizer for a run without `--sync-every`"
-                if link.takes_local_steps
-                else "loop over windlass.epochs(), and edit the parameters at the end of the loop's body",
-            )
-        elif is_edited:
+    def _compare_edits(self, edited: list[str], place: str) -> None:
+        if self._launcher.mode == "fedavg":
+            _agreement.record_latest("late edits", place, bool(edited) and self._digest(edited))
+            if edited:
+                _agreement.compare(self._launcher)
+        elif edited:
             # The workers have different global models, so their edits cannot be compared.
             warn(
                 "update-already-sent",
@@ -126,9 +67,8 @@ class RoundEdits:
 
     @diagnostic()
     def _compare_loads(self, names: list[str], place: str, is_late: bool) -> None:
-        digest = _tree.digest(self._replica.checksums(names).values())
         if is_late and self._launcher.mode == "fedavg":
-            _agreement.record_latest("late edits", f"load at {place}", digest)
+            _agreement.record_latest("late edits", f"load at {place}", self._digest(names))
         else:
-            _agreement.record("client weights", place, digest)
+            _agreement.record("client weights", place, self._digest(names))
         _agreement.compare(self._launcher)

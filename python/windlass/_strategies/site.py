@@ -100,15 +100,12 @@ class Site(Updates):
 
     def _save_round(self, position: Position) -> None:
         """Saves the state that an extended study continues from. No safe point follows the last epoch."""
-        is_unsaved = self._snapshot_position.steps < self._pushed_position.steps == self.progress.steps
-        if self.launcher.has_epoch_rounds and is_unsaved:
+        if self._snapshot_position.steps < self._pushed_position.steps == self.progress.steps:
             self._save_snapshot(position)
 
     def safe_point(self, place: Place) -> None:
         if self.progress.position(place) != self._snapshot_position:
             super().safe_point(place)
-        elif place == Place.BATCH:
-            self._edits.check()
 
     def _match_snapshot(self, position: Position, snapshot: dict[str, Any]) -> tuple[Position, bool]:
         if snapshot and (self.launcher.has_epoch_rounds or position.place == Place.BATCH):

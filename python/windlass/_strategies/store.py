@@ -87,6 +87,14 @@ class CoordinatorStore:
             self._client.pause()
         return [found for found in posted if found]
 
+    def wait_for_first(self, key: str, number: int, seconds: float) -> None:
+        """Waits until rank 0 has announced at least this number or is gone, for at most this long."""
+        deadline = time.monotonic() + seconds
+        while (found := self._client.post(key, b"")[0]) is not None and int(found or 0) < number:
+            if time.monotonic() > deadline:
+                return
+            self._client.pause()
+
     def wait_while(self, key: str, value: bytes) -> None:
         """Waits until rank 0 has replaced this value, or is gone."""
         while self.announce(key, b"") == value:

@@ -83,7 +83,7 @@ class join:  # noqa: N801, because it is used like a function
 
         Call this after every step, outside `jax.jit`. The call exchanges parameter updates, unless the step
         has averaged its gradients. With `--sync-every` and in federated modes, the call exchanges updates
-        only when a synchronization is due.
+        only when a synchronization is due. At a site, and with `validate=`, only `end_round` does.
 
         Args:
             params: The parameters after the local step. Integers and random keys are returned unchanged.
@@ -101,21 +101,49 @@ class join:  # noqa: N801, because it is used like a function
         Example:
             params = share(params, examples=64)
         """
+        training = self._running(params)
+        return params if training is None else training.step(params, examples, loss)
+
+    def _running(self, params: Any) -> Training | None:
+        """Returns the training in progress. Without one, the parameters pass through."""
         if self._training is None:
             self._params = params
-            return params
-        if self._training.strategy.is_finished:
+        elif self._training.strategy.is_finished:
             raise refused(
                 "this training was finished by a later call to join()", hint="use the result of that call"
             )
-        return self._training.step(params, examples, loss)
+        return self._training
+
+    def end_round(self, params: Any) -> Any:
+        """Passes the parameters that an iteration of the training loop ends with.
+
+        Make this the last call in the body of `windlass.epochs` or `windlass.steps`, after any clipping or
+        noise. A site, and a script that passes `validate=`, must call it, and sends its update only here.
+        In other scripts, the call marks the end of an epoch.
+
+        Args:
+            params: The parameters. Integers and random keys are returned unchanged.
+
+        Returns:
+            The pytree to continue training from. If the call has ended a round, it is the next global model.
+
+        Raises:
+            Refused: If the script has edited the parameters since its last step, but the edit would not cover
+                exactly the update of one round.
+            RunEnded: If the run has failed or the servers cannot be reached.
+
+        Example:
+            params = share.end_round(clip_update(params, start))
+        """
+        training = self._running(params)
+        return params if training is None else training.end_round(params)
 
     def batches(self, iterable: Iterable[Any]) -> Iterator[Any]:
         """Iterates over one epoch of this worker's own batches.
 
         In sync mode, a worker that runs out of batches repeats its last batch with weight 0 until all workers
         are done. After a restart, the completed batches are skipped. In federated modes, the last batch ends
-        the round.
+        the round, unless the script has to call `end_round`.
 
         Args:
             iterable: The batches, or anything that stands for them, such as arrays of row numbers.

@@ -123,12 +123,27 @@ class Training:
             strategy.count_epoch()
             strategy.after_batches()
         self._is_behind = self._ends_epoch = False
+        return self._continue_from(params)
+
+    def _continue_from(self, params: Any) -> Any:
+        """Returns the replica's parameters, with the script's integers and random keys."""
+        replica = self._replica
         # After a restart, `_check_restored` needs the parameters once.
         if self._takes_local_steps and not (self._is_restarted and self._initial):
             self._base, self._base_hashes = {}, replica.hash_floats()
         else:
             self._base = replica.copy_floats()
         return replica.tree(exact_from=params)
+
+    def end_round(self, params: Any) -> Any:
+        """Takes the parameters that an iteration ends with, and returns those to continue from."""
+        strategy = self.strategy
+        is_idle = self._is_behind or strategy.is_over or strategy.progress.target is not None
+        if is_idle or not isinstance(strategy, Updates):
+            return params
+        self._replica.adopt(params)
+        strategy.end_round(has_edited=self._differs_from_base())
+        return self._continue_from(params)
 
     def _discard_step(self, params: Any) -> None:
         """Retains the run's parameters, but with the sharding of the script's."""

@@ -325,7 +325,7 @@ class _Fit:
             stops = bool(_metrics.mean(strategy, stops, 1, "stopping") > 0)
         self._model.stop_training = loop.is_broken = stops or strategy.is_over
         loop.iteration += 1
-        if strategy.launcher.is_site:
+        if strategy.ends_rounds_late:
             self._end_round(stops)
 
     def _end_round(self, is_last: bool) -> None:

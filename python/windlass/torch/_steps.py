@@ -85,18 +85,23 @@ class StepTracker:
         is_whole = self.loss is not None and self._partial_loss is None and not self._has_accumulated
         return loss if is_whole else self.loss
 
-    def on_optimizer_step(self, optimizer: Optimizer) -> bool:
+    def on_optimizer_step(self, optimizer: Optimizer, may_be_followed: bool = False) -> bool:
         """Called when an optimizer steps. Returns whether that completes a step."""
         if optimizer in self.stepped:
             # The script computes its gradients without `backward()`.
             self.on_backward(None)
         self._followed |= self.stepped
         self.stepped.add(optimizer)
-        if not self._counts_each_optimizer and (self.is_counted or optimizer in self._followed):
+        is_followed = may_be_followed or optimizer in self._followed
+        if not self._counts_each_optimizer and (self.is_counted or is_followed):
             return False
+        self.complete()
+        return True
+
+    def complete(self) -> None:
+        """Ends the step in progress."""
         if not self.is_counted:
             self.loss, self._partial_loss, self._probe, self.is_counted = self._partial_loss, None, None, True
-        return True
 
 
 def _is_cleared(parameter: torch.Tensor, version: int) -> bool:

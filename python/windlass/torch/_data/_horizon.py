@@ -12,7 +12,6 @@ from torch.optim import lr_scheduler
 from torch.optim.lr_scheduler import LRScheduler
 
 from ..._errors import diagnostic, refused
-from ..._runtime._plain_loops import epochs_left
 from .. import _compat, _registry
 from .._exchange._training import Training
 
@@ -35,8 +34,9 @@ def check_epoch(training: Training, whole: int, own: int) -> None:
             if scheduler.last_epoch <= steps + 1 and steps > epochs:
                 _check(scheduler, epochs + left, steps / epochs, whole, own)
 
-    if (left := epochs_left()) is not None:
-        check(left)
+    loop = training.strategy.progress.loop
+    if loop is not None and loop.count is not None and not loop.counts_steps:
+        check(loop.count - loop.iteration - 1)
     elif training.schedules is None:
         training.strategy.check_schedules = lambda: check(0)
 

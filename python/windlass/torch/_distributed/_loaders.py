@@ -73,7 +73,7 @@ class _Epoch:
 
 
 class Loaders:
-    """The script's loaders. A backward pass belongs to the last one read whose loop is in progress."""
+    """The script's loaders. A backward pass belongs to the outermost one that has supplied a batch for it."""
 
     def __init__(
         self,
@@ -107,8 +107,6 @@ class Loaders:
         epoch = self._epoch_of(iterator)
         epoch.requests += 1
         self._read = [*(other for other in self._read if other is not epoch and other.is_in_progress), epoch]
-        if epoch.is_passed_over:
-            self._on_unclear_epoch("the script reads several DataLoaders in turn with gradients enabled")
         try:
             batch, size = _with_size(fetch(iterator), iterator)
         except StopIteration:
@@ -148,8 +146,20 @@ class Loaders:
     def after_backward(self) -> None:
         """Attributes a backward pass to a loader."""
         if self._read:
-            self.current = ([epoch for epoch in self._read if epoch.is_in_progress] or self._read)[-1]
+            self.current = self._outermost(
+                [epoch for epoch in self._read if epoch.is_in_progress] or self._read
+            )
             self.current.passes += 1
+            if self.current.is_passed_over:
+                self._on_unclear_epoch("the script reads several DataLoaders in turn with gradients enabled")
+
+    def _outermost(self, epochs: list[_Epoch]) -> _Epoch:
+        """Chooses among epochs, which are in the order in which they were last read."""
+        read = [epoch for epoch in epochs if epoch.requests]
+        if self.trained is None:
+            # The script may have peeked at its validation data.
+            return max(read or epochs[-1:], key=lambda epoch: epoch.unloaded or 0)
+        return read[0] if read else epochs[-1]
 
     def after_step(self, report: Callable[[int], None]) -> None:
         """Reports a step's examples. Ends the epoch if no further step on its last batch is expected."""

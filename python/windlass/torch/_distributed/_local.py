@@ -1,7 +1,7 @@
 """Trains a DDP script outside sync: its gradients stay local, and its ranks push their updates."""
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from datetime import timedelta
 from typing import Any
@@ -16,11 +16,13 @@ from torch.utils.data import DataLoader
 from ..._errors import note, refused, warn
 from ..._runtime._connection import Connection
 from ..._runtime._launcher import Launcher
+from ..._state._progress import Loop
 from ..._state._replica import Kind, Loss, Replica
 from ..._state._variables import Variables
 from ..._strategies import RankUpdates
 from .. import _registry, _validation
 from .._compat import is_in_join, set_reducer_group, uses_python_reducer
+from .._steps import Closure
 from .._trainers import calling_trainer
 from .._transfer import future_for
 from ._balancing import Balancing, is_movable
@@ -62,6 +64,7 @@ class LocalTrainer(Trainer):
         self._flag = "`--mode diloco` or `--sync-every`" if is_diloco else f"`--mode {launcher.mode}`"
         self._models: list[Wrapped] = []
         self._strategy: RankUpdates | None = None
+        self._loop: Loop | None = None
         # The models whose gradients DDP has handed over in this backward pass.
         self._active: list[Wrapped] = []
         # The script's collective calls as of the training's start and last step, and the steps that had any.
@@ -159,6 +162,10 @@ class LocalTrainer(Trainer):
         connection = Connection(link.launcher, link.client, variables, "updates", None)
         self._models, self._before_load = models, None
         self._strategy = RankUpdates(connection, replica, link.barrier)
+        self._strategy.has_trainer = calling_trainer() is not None
+        if self._loop is not None:
+            self._loop.steps_at_start = 0
+            self._strategy.progress.enter_loop(self._loop)
         if link.launcher.mode == "fedavg":
             self._strategy.validate = _validation.in_eval_mode(_validation.registered(), replica.modules)
         if self._balancing is not None:
@@ -174,6 +181,13 @@ class LocalTrainer(Trainer):
             self._before_load = self._before_load or self._checksums()
             self._strategy.weights_loaded()
         return load()
+
+    def before_step(self, optimizer: Optimizer, closure: Closure | None) -> Closure | None:
+        # A step needs no backward pass. Lightning takes such a step after it has averaged the weights.
+        if self._strategy is not None:
+            self._forget_undone_load()
+            self._strategy.adopt_edits()
+        return None
 
     def _checksums(self) -> dict[str, str]:
         assert self._strategy is not None
@@ -241,6 +255,24 @@ class LocalTrainer(Trainer):
     def _end_loop(self) -> None:
         if self._strategy is not None:
             self._strategy.after_batches()
+
+    def rank_iterations(self, loop: Loop) -> Iterator[int]:
+        self._loop = loop
+        if self._strategy is not None:
+            self._strategy.progress.enter_loop(loop)
+        try:
+            for iteration in super().rank_iterations(loop):
+                if self._strategy is not None:
+                    self._strategy.progress.begin_iteration(loop)
+                yield iteration
+                loop.iteration += 1
+            self.await_epoch(is_last=True)
+        except GeneratorExit:
+            if self._strategy is not None:
+                self._strategy.break_loop()
+            raise
+        finally:
+            self._loop, loop.is_running = None, False
 
     def await_epoch(self, is_last: bool) -> None:
         if self._strategy is not None:

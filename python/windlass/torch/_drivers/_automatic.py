@@ -15,6 +15,7 @@ from torch.utils.data import BatchSampler, DataLoader, RandomSampler, Sequential
 from ..._errors import refused, warn
 from ..._runtime import _private_files, _torchrun
 from ..._runtime._launcher import launcher, worker_settings, world_size
+from ..._session import session
 from .. import _compat, _patches, _registry, _validation
 from .._data._loader import PartitionedLoader
 from .._data._order import Division, has_indices, length_of, sampler_of
@@ -201,6 +202,9 @@ class Automatic(Joined):
         )
 
     def _attach(self, trainer: TrainerAdapter | None) -> None:
+        # Only the first process of a worker has a strategy.
+        if trainer is not None and session.current is not None:
+            session.current.has_trainer = True
         if self._is_site and trainer is not None and isinstance(self.training, IslandTraining):
             if trainer.trainer not in self._attached:
                 self._attached.add(trainer.trainer)

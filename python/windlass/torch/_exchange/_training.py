@@ -8,6 +8,7 @@ from torch.optim import Optimizer
 
 from ..._batches import Batch
 from ..._errors import refused, warn
+from ..._state._conventions import conventions
 from ..._state._replica import Loss
 from ..._strategies import Strategy
 from .. import _registry
@@ -33,7 +34,11 @@ class Training(TrainingEvents):
         self.unpartitioned_loops = 0
         self.input_check = InputCheck(strategy, replica.modules)
         self.manual_update_check = ManualUpdateCheck(replica, strategy.averages)
-        self.steps = StepTracker(counts_each_optimizer=True)
+        self.steps = StepTracker(strategy.averages or conventions.counts_rounds_by_steps_alone)
+        # The optimizers whose steps the strategy has yet to learn about.
+        self._unreported: list[Optimizer] = []
+        self._has_stepped = False
+        strategy.complete_step = self._complete_step
         self.privacy: Privacy | None = None
         self.schedules = (
             None if strategy.claims is None else Schedules(replica.state.optimizers, strategy.claims)
@@ -121,17 +126,34 @@ class Training(TrainingEvents):
         return is_own
 
     def before_step(self, optimizer: Optimizer, closure: Closure | None) -> Closure | None:
+        if not self.steps.stepped or optimizer in self.steps.stepped:
+            self._complete_step()
         self.strategy.before_step()
         return closure
 
     def after_step(self, optimizer: Optimizer) -> None:
         self.strategy.momenta[id(optimizer)] = _registry.momentum_of(optimizer)
-        if self.steps.on_optimizer_step(optimizer):
-            examples, loss = self.steps.take_examples(), self.steps.loss
-            if self.privacy is not None:
-                examples, loss = self.privacy.after_step([optimizer]), None
-            self.strategy.after_step(examples, loss)
+        # Until the script has shown which of its optimizers steps last, any may be followed by another.
+        may_be_followed = not self._has_stepped and len(self.replica.state.optimizers()) > 1
+        is_complete = self.steps.on_optimizer_step(optimizer, may_be_followed)
+        if is_complete or not self.steps.is_counted:
+            self._unreported.append(optimizer)
+        if is_complete or self.privacy is not None:
+            self._complete_step()
         self._count_step(optimizer)
+
+    def _complete_step(self) -> None:
+        """Reports one step for the optimizers that have shared a backward pass."""
+        optimizers, self._unreported = self._unreported, []
+        if not optimizers:
+            return
+        if self.steps.stepped:
+            self.steps.complete()
+        self._has_stepped = True
+        examples, loss = self.steps.take_examples(), self.steps.loss
+        if self.privacy is not None:
+            examples, loss = self.privacy.after_step(optimizers), None
+        self.strategy.after_step(examples, loss)
 
     def _count_step(self, optimizer: Optimizer) -> None:
         self.manual_update_check.on_step()
@@ -144,6 +166,7 @@ class Training(TrainingEvents):
     def finish(self) -> None:
         self.input_check.stop()
         if not self.strategy.is_finished:
+            self._complete_step()
             self.end_prefetches()
             self.manual_update_check.run()
             self.strategy.finish()

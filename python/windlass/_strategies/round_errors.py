@@ -1,0 +1,59 @@
+"""Words the refusals of a site's script, or of one with `validate=`, that does not say where rounds end."""
+
+from .._errors import refused
+from .._runtime._launcher import Launcher
+from .._runtime._plain_loops import outermost_loop
+from .._windlass import Refused
+
+END_ROUND_HINT = (
+    "clip the arrays first if you need to, and make `arrays = run.end_round(arrays)` the last line of the "
+    "loop's body; in JAX, `params = share.end_round(params)`"
+)
+
+
+def _subject(link: Launcher) -> str:
+    return "a site" if link.is_private else "a script that passes validate="
+
+
+def plain_loop(link: Launcher) -> Refused:
+    """Returns the error for a step outside `windlass.epochs`, `windlass.steps` and a trainer."""
+    problem = (
+        f"{_subject(link)} sends its update at the end of the body of windlass.epochs() or windlass.steps(), "
+        "but the script trains outside such a loop"
+    )
+    place, line = outermost_loop() or ("", "")
+    if "windlass." in line:
+        return refused(problem, hint=f"create the model and its optimizer before {place}: `{line}`")
+    if " in range(" in line and "," not in line.partition("range(")[2]:
+        change = f"change {place} from `{line}` to `{line.replace('range(', 'windlass.epochs(', 1)}`"
+    else:
+        change = "write the loop over the rounds as `for epoch in windlass.epochs(count):`"
+        change += f", in place of or around {place}: `{line}`" if line else ""
+    return refused(problem, hint=f"import windlass, and {change}")
+
+
+def missing_end(link: Launcher) -> Refused:
+    """Returns the error for a loop's body that has not passed its final arrays."""
+    return refused(
+        f"{_subject(link)} sends the arrays that the body of its loop ends with, but the script has not "
+        "passed those to end_round()",
+        hint=END_ROUND_HINT,
+    )
+
+
+def edit_within_round(link: Launcher) -> Refused:
+    """Returns the error for an edit, such as clipping, that covers only a part of a round."""
+    flag = "--sync-every" if link.takes_local_steps else "--local-epochs"
+    return refused(
+        f"the script edits its parameters at the end of an iteration, but with `{flag}`, an update consists "
+        "of several iterations, so it could exceed a limit that the edit sets",
+        hint=f"take all steps of a round in one iteration of windlass.epochs(), or run without `{flag}`",
+    )
+
+
+def in_flight(link: Launcher) -> Refused:
+    """Returns the error for a run that would change the model in the middle of a round."""
+    return refused(
+        f"{_subject(link)} begins each round with the global model, which `--in-flight 2` would delay",
+        hint="use a run without that flag",
+    )
