@@ -7,8 +7,8 @@ use std::sync::LazyLock;
 
 use nvml_wrapper::{Device, Nvml};
 
-use crate::Hardware;
-
+/// The variable that selects a process's GPUs.
+pub(crate) const VARIABLE: &str = "CUDA_VISIBLE_DEVICES";
 /// WSL 2 mounts the driver here, but not every distribution tells the dynamic linker.
 const WSL_LIBRARY: &str = "/usr/lib/wsl/lib/libnvidia-ml.so.1";
 
@@ -17,7 +17,7 @@ static OF_NVML: LazyLock<Vec<String>> = LazyLock::new(|| ask_nvml().unwrap_or_de
 
 /// The GPUs, as `CUDA_VISIBLE_DEVICES` names them.
 pub(crate) fn visible(variable: impl Fn(&str) -> Option<OsString>) -> Vec<String> {
-    match variable(Hardware::GPUS_VARIABLE) {
+    match variable(VARIABLE) {
         Some(list) => parse(&list.to_string_lossy()),
         None if OF_NVML.is_empty() => ordinals(count_devices(Path::new("/"), variable)),
         None => OF_NVML.clone(),

@@ -26,7 +26,7 @@ pub struct Hardware {
 
 impl Hardware {
     /// The GPUs that a process may use, as a comma-separated list.
-    pub const GPUS_VARIABLE: &str = "CUDA_VISIBLE_DEVICES";
+    pub const GPUS_VARIABLE: &str = gpus::VARIABLE;
     /// The number of threads that numerical libraries use.
     pub const THREADS_VARIABLE: &str = "OMP_NUM_THREADS";
     /// Whether JAX reserves most of a GPU's memory when it starts.
