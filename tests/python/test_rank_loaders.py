@@ -147,14 +147,25 @@ def test_a_loader_that_is_read_in_advance_counts_in_full_and_gets_a_warning(scri
 
 
 @pytest.mark.parametrize("is_read_first", [True, False])
-def test_loaders_that_are_read_in_turn_get_a_warning(script, is_read_first):
+def test_a_second_loader_that_supplies_each_step_ends_no_epoch(script, is_read_first):
+    other = itertools.chain.from_iterable(itertools.repeat(DataLoader(range(4))))
+    for _ in range(3):
+        for _ in loader_of():
+            if not is_read_first:
+                script.step()
+            next(other)
+            if is_read_first:
+                script.step()
+    ends = [index for index, event in enumerate(script.events) if event == "end"]
+    assert (ends, script.warnings) == ([6, 13, 20], [])
+
+
+def test_loaders_that_take_turns_in_their_steps_get_a_warning(script):
     other = iter(DataLoader(range(100)))
     for _ in loader_of():
-        if not is_read_first:
-            script.step()
+        script.step()
         next(other)
-        if is_read_first:
-            script.step()
+        script.step()
     assert "several DataLoaders" in script.warnings[0]
 
 

@@ -1,6 +1,7 @@
 """Watches a script's data loaders without changing them, to count its examples and find its epochs."""
 
 import functools
+import itertools
 import weakref
 from collections import deque
 from collections.abc import Callable
@@ -22,6 +23,7 @@ from ._uncompiled import uncompiled
 
 # The attributes of a loader's iterator that hold its `_Epoch`, and the sizes of its next batches.
 _EPOCH, _SIZES = "_windlass_epoch", "_windlass_sizes"
+_numbers = itertools.count()
 
 
 class _Epoch:
@@ -29,7 +31,7 @@ class _Epoch:
 
     def __init__(self, iterator: LoaderIterator, dataset: Any) -> None:
         self._iterator, self.dataset_id = weakref.ref(iterator), id(dataset)
-        self.sampler = sampler_of(iterator)
+        self.sampler, self.number = sampler_of(iterator), next(_numbers)
         # Whether the script takes a number of batches that it has chosen, or None if that is unknown.
         self.is_counted: bool | None = None
         # A summary of the dataset, if the ranks partition it by position and have yet to compare it.
@@ -42,6 +44,12 @@ class _Epoch:
         self._first: tuple[int, int] | None = None
         self._lookahead: int | None = None
         self.is_exhausted = self.is_preloaded = self.is_passed_over = self.has_ended = False
+        # Whether it was read after a step had passed it over, and the backward passes of that step.
+        self.is_read_again, self.missed_passes = False, 0
+
+    def take_over(self) -> None:
+        """Lets this epoch count the steps from now on. The one that has passed it over used its batches."""
+        self.passes, self.is_passed_over = self.passes + self.missed_passes, False
 
     @property
     def is_at_last_batch(self) -> bool:
@@ -88,6 +96,8 @@ class Loaders:
         self.trained: _Epoch | None = None
         self.current: _Epoch | None = None
         self._read: list[_Epoch] = []
+        # The datasets of the loaders that the script reads within the epochs of another.
+        self._inner_datasets: set[int] = set()
         # The most steps that the script has taken on one batch. A GAN takes two.
         self._steps_per_batch = 1
         # Whether some ranks load batches for others, so that their sizes say nothing about a rank's steps.
@@ -105,7 +115,7 @@ class Loaders:
         if not torch.is_grad_enabled():
             return _with_size(fetch(iterator), iterator)[0]
         epoch = self._epoch_of(iterator)
-        epoch.requests += 1
+        epoch.requests, epoch.is_read_again = epoch.requests + 1, epoch.is_passed_over
         self._read = [*(other for other in self._read if other is not epoch and other.is_in_progress), epoch]
         try:
             batch, size = _with_size(fetch(iterator), iterator)
@@ -146,20 +156,26 @@ class Loaders:
     def after_backward(self) -> None:
         """Attributes a backward pass to a loader."""
         if self._read:
-            self.current = self._outermost(
-                [epoch for epoch in self._read if epoch.is_in_progress] or self._read
-            )
+            self.current = self._outermost([e for e in self._read if e.is_in_progress] or self._read)
             self.current.passes += 1
             if self.current.is_passed_over:
                 self._on_unclear_epoch("the script reads several DataLoaders in turn with gradients enabled")
 
     def _outermost(self, epochs: list[_Epoch]) -> _Epoch:
-        """Chooses among epochs, which are in the order in which they were last read."""
-        read = [epoch for epoch in epochs if epoch.requests]
-        if self.trained is None:
-            # The script may have peeked at its validation data.
-            return max(read or epochs[-1:], key=lambda epoch: epoch.unloaded or 0)
-        return read[0] if read else epochs[-1]
+        """Returns the epoch that was read last, unless that is within another that supplies each step too."""
+        last = epochs[-1]
+        # An iterator that the script has only peeked at is not read again after a step.
+        others = [e for e in epochs[:-1] if e.is_passed_over and e.is_read_again and last.requests]
+        for other in others:
+            if other.number > last.number:
+                self._inner_datasets.add(other.dataset_id)
+            elif other.dataset_id not in self._inner_datasets:
+                self._inner_datasets.add(last.dataset_id)
+                other.take_over()
+                last.steps_on_batch = 0
+        if last.dataset_id not in self._inner_datasets:
+            return last
+        return next((e for e in epochs if e.requests and e.dataset_id not in self._inner_datasets), last)
 
     def after_step(self, report: Callable[[int], None]) -> None:
         """Reports a step's examples. Ends the epoch if no further step on its last batch is expected."""
@@ -167,12 +183,13 @@ class Loaders:
             return report(1)
         # A loop that has ended without a step has only evaluated, even if it computed gradients.
         others = [other for other in self._read if other is not epoch and other.is_in_progress]
+        passes = epoch.passes
         examples = sum(read.step(self._steps_per_batch) for read in (*others, epoch) if read.passes)
         for other in others:
             # A second loader that is read again and again supplies the steps too.
             while other.is_passed_over and other.pending:
                 examples += other.pending.pop()
-            other.is_passed_over = True
+            other.is_passed_over, other.missed_passes = True, passes
         self.trained, self._read = epoch, [epoch]
         report(max(examples, 1) if epoch.has_ended else examples)
         if epoch.has_ended:
