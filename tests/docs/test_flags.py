@@ -8,7 +8,15 @@ import manual
 import pytest
 
 PAGES = [page for page in manual.pages() if re.match(r"README|docs/|examples/", manual.name(page))]
-FLAGS_OF_OTHER_TOOLS = {"--bind-to", "--features", "--git", "--locked", "--path"}
+FLAGS_OF_OTHER_TOOLS = {
+    "--bind-to",
+    "--features",
+    "--git",
+    "--gpu-bind",
+    "--gpus-per-task",
+    "--locked",
+    "--path",
+}
 
 
 @pytest.fixture(scope="module")
