@@ -220,6 +220,30 @@ save(net.weight.detach())
     assert workspace.json("seen.json") == workspace.model()["weight"].ravel().tolist()
 
 
+@requires("torch")
+def test_the_last_epoch_does_not_wait_for_a_worker_that_needs_a_round_to_return(workspace):
+    # Worker 0 takes its last round without the other, and ends its epoch while that one is joining again.
+    source = """
+import os
+if windlass.rank() == 1 and os.path.exists("killed"):
+    while not os.path.exists("last round"):
+        time.sleep(0.05)
+loader = DataLoader(data, batch_size=2)
+for epoch in windlass.epochs(2):
+    for inputs in loader:
+        step(inputs)
+    if windlass.rank() == 1 and not os.path.exists("killed"):
+        open("killed", "w").close(), os.kill(os.getpid(), 9)
+    if windlass.rank() == 0 and epoch == 0:
+        while not os.path.exists("killed"):
+            time.sleep(0.05)
+        open("last round", "w").close(), time.sleep(3)
+save(net.weight.detach())
+"""
+    train(workspace, "--mode diloco --sync-every 6 --restarts 1", TORCH + source)
+    assert (workspace.path / "seen.json").exists()
+
+
 def test_a_mean_does_not_depend_on_which_workers_have_their_replies(workspace):
     source = """
         import numpy as np, windlass

@@ -66,6 +66,19 @@ for epoch in range(3):
     assert workspace.model()["weight"].tolist() == [[(0.25 + 1) * 0.25 + 1] * 24]
 
 
+def test_repeated_edits_within_a_long_round_bypass_the_outer_optimizer(workspace):
+    loop = """
+net.weight.data.fill_(64)
+for epoch in windlass.epochs(4):
+    for inputs in loader:
+        step(inputs * (epoch > 0))
+    if epoch < 3:
+        net.weight.data.mul_(0.5)
+"""
+    train(workspace, DILOCO.replace("every 4", "every 100"), COUNTING + loop)
+    assert workspace.model()["weight"].tolist() == [[((32 + 1) / 2 + 1) / 2 + 1] * 24]
+
+
 def test_an_edit_counts_once_in_a_loop_without_a_loader(workspace):
     loop = """
 for epoch in windlass.epochs(2):

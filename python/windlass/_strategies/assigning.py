@@ -24,9 +24,10 @@ class Assigning(Pulling):
             if self.progress.steps and link.rank == 0 and link.size > 1 and not self._are_others_waiting:
                 warn(
                     "overwritten-updates",
-                    "the weights that worker 0 has loaded overwrite whatever faster workers have pushed "
-                    "since they loaded theirs",
-                    hint="to avoid that, finish the training before you load them, and then join again",
+                    "the weights that worker 0 has loaded or edited overwrite whatever faster workers have "
+                    "pushed since they changed theirs",
+                    hint="to avoid that, change them where the workers wait for each other, such as after "
+                    "the training",
                 )
             self._adopt_loaded_weights()
             self.replica.tables.discard_loaded()

@@ -17,6 +17,12 @@ class EpochRounds:
     def __init__(self, client: Client, training: int) -> None:
         self._client, self._key = client, f"rounds of training {training}"
         self._ended = self._last_step = self._previous = 0
+        # In an elastic run, a restarted worker gets its first model only after another round.
+        client.post(self._key, b"")
+
+    def begin(self) -> None:
+        """Has the other workers wait for this one, now that it has its first model."""
+        self._post(0)
 
     def before_push(self, step: int) -> None:
         """Lets workers that have ended their epoch know that the run has to reach this step."""
@@ -51,4 +57,4 @@ class EpochRounds:
 
     def _post(self, step: int) -> list[tuple[int, ...]]:
         posts = self._client.post(self._key, _POST.pack(self._ended, self._last_step, step))
-        return [_POST.unpack(post) if post else (0, 0, 0) for post in posts if post is not None]
+        return [_POST.unpack(post) for post in posts if post]

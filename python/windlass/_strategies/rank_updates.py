@@ -16,8 +16,6 @@ class RankUpdates(Updates):
         self._barrier = barrier
         self._is_finishing = False
         self._steps_at_batches_end = -1
-        # All ranks take the same steps.
-        self._epoch_rounds = None
         # The examples that the adapter has counted since the last push.
         self.work = 0
 

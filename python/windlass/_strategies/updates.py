@@ -6,6 +6,7 @@ from collections.abc import Collection
 from .._errors import if_script_joins, note, refused, warn
 from .._runtime import _agreement
 from .._runtime._connection import Connection
+from .._state._conventions import conventions
 from .._state._progress import Loop, Position
 from .._state._replica import Loss, Replica
 from . import round_errors
@@ -24,14 +25,11 @@ class Updates(Deltas):
         # The value of `_local_steps` at the end of each of this round's epochs.
         self._epoch_ends: set[int] = set()
         self._edits, self._watch = RoundEdits(launcher, replica), EditWatch(replica)
-        has_common_rounds = launcher.is_lockstep or launcher.mode == "sync" and launcher.every_seconds
-        self._epoch_rounds = (
-            EpochRounds(self.client, training) if has_common_rounds and launcher.takes_local_steps else None
-        )
-        # The steps as of the latest end of an epoch's batches, of the latest common round that has ended an
-        # epoch, and of the latest edit.
+        self._epoch_rounds: EpochRounds | None = None
+        # The steps as of the latest end of an epoch's batches, and of the latest epoch with a common round.
         self._steps_at_last_batches = self._awaited_before = 0
-        self._steps_at_edit: int | None = None
+        # Whether the script has edited its parameters after an epoch.
+        self._edits_epochs = False
         # If rounds end late, the steps since the script last reached a point at which one can end.
         self._body_steps = 0
 
@@ -47,6 +45,15 @@ class Updates(Deltas):
         """Names the current point of the training alike on all workers that have the same global model."""
         moment = self.step if self.launcher.mode == "fedavg" else self.progress.steps
         return f"{self.progress.training}:{moment}"
+
+    def start(self) -> None:
+        link = self.launcher
+        has_common_rounds = link.is_lockstep or link.mode == "sync" and link.every_seconds is not None
+        if has_common_rounds and link.takes_local_steps and not link.is_private:
+            self._epoch_rounds = EpochRounds(self.client, self.progress.training)
+        super().start()
+        if self._epoch_rounds is not None:
+            self._epoch_rounds.begin()
 
     def weights_loaded(self, names: Collection[str] | None = None) -> None:
         super().weights_loaded(names)
@@ -80,11 +87,10 @@ class Updates(Deltas):
                 "the script changed its parameters after their update had been sent without the change",
                 hint="run it at the sites of a study, which send an update at the end of an epoch's body",
             )
-        earlier, self._steps_at_edit = self._steps_at_edit, self.progress.steps
-        # A load drops the local steps of the other workers, so edits that prevent any push must be updates.
-        is_frequent = earlier is not None and self._pushed_steps <= earlier
+        is_as_stored = conventions.counts_rounds_by_steps_alone and self._local_steps
         # A mix of whole models counts an edit once as it is.
-        if not (is_frequent or self.launcher.mode == "fedasync" or self.launcher.has_client_privacy):
+        if not (is_as_stored or self.launcher.mode == "fedasync" or self.launcher.has_client_privacy):
+            self._edits_epochs = True
             super().weights_loaded(edited)
 
     def _after_step(self, examples: int, loss: Loss | None) -> None:
@@ -149,6 +155,14 @@ class Updates(Deltas):
 
     def await_epoch(self, is_last: bool = False) -> None:
         super().await_epoch(is_last)
+        if (
+            self._edits_epochs
+            and self._has_own_model
+            and self.launcher.takes_local_steps
+            and not self.is_over
+        ):
+            # The next edit would otherwise replace the local steps of the other workers.
+            self._push_epoch()
         # The only worker's edit is a part of its update, unless an outer optimizer would amplify it.
         is_shared = self.launcher.size > 1 or self._takes_local_steps
         is_training = self.progress.steps and self.progress.target is None and not self.is_over
