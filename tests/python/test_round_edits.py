@@ -1,5 +1,7 @@
 """What a script does to its parameters after its batches is a part of its update, or else an error."""
 
+import textwrap
+
 import numpy as np
 import pytest
 from workspace import requires
@@ -74,7 +76,7 @@ def weight_of(workspace, run):
 
 def start_site(study, source, flags=""):
     command = study.workspace.write(source)
-    command[1:1] = ["-m", "windlass"] * (source == LIGHTNING)
+    command[1:1] = ["-m", "windlass"] * ("lightning" in source)
     server = study.serve(f"{study.describe(*command)} --sites 1 --rounds 3 {flags}")
     study.invite("oslo")
     return server, study.join("oslo", "--", *command)
@@ -108,6 +110,23 @@ def test_the_organizer_cannot_make_a_trainer_send_before_its_edit(study, source)
     site.finish()
     server.finish()
     assert weight_of(study.workspace, "study") == 3 * 0.25
+
+
+@pytest.mark.parametrize(
+    ("source", "call"),
+    [
+        pytest.param(script(CLIP), "for epoch in", id="epochs"),
+        pytest.param(KERAS, "model.fit(", id="keras", marks=requires("keras")),
+        pytest.param(
+            LIGHTNING, "trainer.fit(", id="lightning", marks=[requires("lightning"), pytest.mark.slow]
+        ),
+    ],
+)
+def test_a_site_whose_rounds_are_within_another_loop_sends_nothing(study, source, call):
+    before, _, after = source.partition(call)
+    _, site = start_site(study, f"{before}for again in range(2):\n{textwrap.indent(call + after, '    ')}")
+    assert "`for again in range(2):`" in site.finish(5).stderr
+    assert not study.cohorts()
 
 
 def test_a_plain_loop_with_validate_is_refused_with_the_line_to_change(workspace):

@@ -4,7 +4,10 @@ import ast
 import contextlib
 import functools
 import inspect
+import itertools
 import linecache
+import sys
+import traceback
 from collections.abc import Iterator
 from types import CodeType, FrameType
 
@@ -14,6 +17,7 @@ Loop = ast.For | ast.While
 # The functions whose arguments are those of `range`, and the progress bars that wrap an iterable.
 _RANGES = ("range", "trange", "windlass.epochs", "windlass.steps")
 _WRAPPERS = ("tqdm", "track")
+_TRAINERS = ("keras", "lightning", "pytorch_lightning", "transformers")
 
 
 def counts_batches() -> bool:
@@ -32,6 +36,17 @@ def outermost_loop() -> tuple[str, str] | None:
         path = frame.f_code.co_filename
         return f"line {loop.lineno} of {path}", linecache.getline(path, loop.lineno).strip()
     return None
+
+
+def loop_around_rounds(is_in_own_loop: bool) -> tuple[str, str] | None:
+    """Like `outermost_loop`, for a loop around a trainer, or around the loop that the script is entering."""
+    frames = [frame for frame, _ in traceback.walk_stack(sys._getframe())][::-1]
+    callers = itertools.takewhile(
+        lambda frame: frame.f_globals.get("__name__", "").partition(".")[0] not in _TRAINERS, frames
+    )
+    outside = {frame for frame in callers if not frame.f_code.co_flags & inspect.CO_GENERATOR}
+    count = sum(frame in outside for _, frame in _running_loops())
+    return outermost_loop() if count > is_in_own_loop else None
 
 
 def _running_loops() -> Iterator[tuple[Loop, FrameType]]:

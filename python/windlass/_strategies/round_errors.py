@@ -2,7 +2,7 @@
 
 from .._errors import refused
 from .._runtime._launcher import Launcher
-from .._runtime._plain_loops import outermost_loop
+from .._runtime._plain_loops import loop_around_rounds, outermost_loop
 from .._windlass import Refused
 
 END_ROUND_HINT = (
@@ -23,13 +23,35 @@ def plain_loop(link: Launcher) -> Refused:
     )
     place, line = outermost_loop() or ("", "")
     if "windlass." in line:
-        return refused(problem, hint=f"create the model and its optimizer before {place}: `{line}`")
+        remedy = "iterate over it directly, after you have created the model and its optimizer"
+        return refused(problem, hint=f"{remedy}; see {place}: `{line}`")
     if " in range(" in line and "," not in line.partition("range(")[2]:
         change = f"change {place} from `{line}` to `{line.replace('range(', 'windlass.epochs(', 1)}`"
     else:
         change = "write the loop over the rounds as `for epoch in windlass.epochs(count):`"
         change += f", in place of or around {place}: `{line}`" if line else ""
-    return refused(problem, hint=f"import windlass, and {change}")
+    return refused(
+        problem,
+        hint=f"import windlass, and {change}; each iteration is then a round, so if the script clips its "
+        "update, every iteration must do that",
+    )
+
+
+def check_outermost(is_in_own_loop: bool) -> None:
+    """Raises `Refused` if a site repeats its loop or its trainer, since any code after that is too late."""
+    if (found := loop_around_rounds(is_in_own_loop)) is None:
+        return
+    inner = "windlass.epochs() or windlass.steps()" if is_in_own_loop else "a trainer"
+    remedy = (
+        "make that the loop over windlass.epochs(), and use range() for the inner one"
+        if is_in_own_loop
+        else "train once with all epochs, and do any clipping in a callback at the end of each epoch"
+    )
+    raise refused(
+        f"the script runs {inner} within another loop, but a site would send its updates before the rest of "
+        "that loop's body has run",
+        hint=f"see {found[0]}: `{found[1]}`; {remedy}",
+    )
 
 
 def missing_end(link: Launcher) -> Refused:

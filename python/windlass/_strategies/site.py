@@ -2,7 +2,7 @@
 
 import contextlib
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import numpy as np
@@ -16,6 +16,7 @@ from .._state._local_tensors import warn_if_untrained
 from .._state._measures import is_finite
 from .._state._progress import Loop, Place, Position
 from .._windlass import StudyComplete, WindlassError
+from . import round_errors
 from .scaling import SiteScaling
 from .updates import Updates
 
@@ -78,7 +79,14 @@ class Site(Updates):
             if self._has_no_more_steps and not self.is_over:
                 self._after_pull()
 
+    def begin_loop(self, state: list[Any], counts_steps: bool, saved: Sequence[Any]) -> Loop:
+        if not (self.has_trainer or self.is_over):
+            round_errors.check_outermost(is_in_own_loop=True)
+        return super().begin_loop(state, counts_steps, saved)
+
     def before_step(self) -> None:
+        if self.has_trainer and not (self._own_steps or self.is_over):
+            round_errors.check_outermost(is_in_own_loop=False)
         super().before_step()
         if self.is_over and not self._validates_only:
             warn(

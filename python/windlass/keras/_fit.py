@@ -160,6 +160,7 @@ class _Fit:
             local=local,
         )
         strategy.momenta = {id(optimizer): _momentum_of(optimizer) for optimizer in replica.optimizers}
+        strategy.has_trainer = link.is_site
         strategy.prepare()
         replica.diverge_seeds(link.rank)
         _preprocessing.reload_normalization(model)
