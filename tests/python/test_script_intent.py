@@ -75,7 +75,8 @@ for epoch in windlass.epochs(4):
     if epoch < 3:
         net.weight.data.mul_(0.5)
 """
-    train(workspace, DILOCO.replace("every 4", "every 100"), COUNTING + loop)
+    errors = train(workspace, DILOCO.replace("every 4", "every 100"), COUNTING + loop)
+    assert "middle of a round" in errors
     assert workspace.model()["weight"].tolist() == [[((32 + 1) / 2 + 1) / 2 + 1] * 24]
 
 

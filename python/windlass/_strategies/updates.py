@@ -92,6 +92,13 @@ class Updates(Deltas):
         if not (is_as_stored or self.launcher.mode == "fedasync" or self.launcher.has_client_privacy):
             self._edits_epochs = True
             super().weights_loaded(edited)
+            if self._local_steps and self.launcher.size > 1 and self.launcher.is_lockstep:
+                warn(
+                    "overwritten-updates",
+                    "the script edited its parameters in the middle of a round, so those of rank 0 count, "
+                    "without the other workers' steps of that round",
+                    hint="make the steps before the edit a multiple of `--sync-every`",
+                )
 
     def _after_step(self, examples: int, loss: Loss | None) -> None:
         self._count_step(examples, loss)
