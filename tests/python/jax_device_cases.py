@@ -78,14 +78,14 @@ def local_steps():
         (jax.device_get, RAMP + 20),
         (jax.jit(lambda w: w, donate_argnums=0), RAMP + 20),
         # After an edit, the parameters of rank 0 are the result.
-        (lambda w: w.at[5].set(0), (RAMP + 18) * (RAMP != 5)),
+        (lambda w: w.at[5].set(0), (RAMP + 20) * (RAMP != 5)),
     ]
     for ending, expected in endings:
         share = windlass.jax.join(jax.device_put(RAMP, SPLIT))
         w = share.params
         for number in windlass.steps(10):
             w, loss = step(w)
-            with jax.transfer_guard_device_to_host("allow" if number % 4 == 3 else "disallow_explicit"):
+            with jax.transfer_guard_device_to_host("allow" if number in (3, 7, 9) else "disallow_explicit"):
                 w = share(w, examples=1, loss=loss)
         assert_sharded(share.finish(ending(w)), SPLIT, expected)
 

@@ -160,9 +160,11 @@ class Stream(torch.utils.data.IterableDataset):
 draw("before joining")
 model = torch.nn.Linear(1, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-for inputs in windlass.torch.join(model, optimizer, torch.utils.data.DataLoader(Stream())):
-    model(inputs).backward()
-    optimizer.step()
+loader = windlass.torch.join(model, optimizer, torch.utils.data.DataLoader(Stream()))
+for _ in windlass.epochs(1):
+    for inputs in loader:
+        model(inputs).backward()
+        optimizer.step()
 """
 
 

@@ -27,7 +27,7 @@ def build(optimizer):
     return model
 
 def result(value):
-    print("RESULT", json.dumps(value))
+    print(f"RESULT {json.dumps(value)}\\n", end="")
 """
 # With one step per epoch, the result does not depend on which worker has which example.
 SOURCES = """

@@ -36,7 +36,7 @@ def join(**options):
 def train(steps=3, **options):
     run = join(**options)
     for _ in windlass.steps(steps):
-        run.share([run.arrays()[0] + 1], examples=1)
+        run.end_round(run.share([run.arrays()[0] + 1], examples=1))
     run.finish()
 """
 )

@@ -22,7 +22,7 @@ def plain_loop(link: Launcher) -> Refused:
         "but the script trains outside such a loop"
     )
     place, line = outermost_loop() or ("", "")
-    if "windlass." in line:
+    if "windlass.epochs(" in line or "windlass.steps(" in line:
         remedy = "iterate over it directly, after you have created the model and its optimizer"
         return refused(problem, hint=f"{remedy}; see {place}: `{line}`")
     if " in range(" in line and "," not in line.partition("range(")[2]:
