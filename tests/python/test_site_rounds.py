@@ -76,9 +76,8 @@ EDITS = {
 
 class Script(NamedTuple):
     source: str
-    # Whether it says where its rounds end, the epochs in each iteration, and whether it completes them all.
+    # Whether it says where its rounds end, and whether it completes them all.
     is_explicit: bool
-    local_epochs: int
     is_complete: bool
 
 
@@ -93,7 +92,7 @@ def draw_script(kind, rng):
         edit=edit,
     )
     is_explicit = outer in ("epochs", "steps") and (kind == "torch" or "end_round" in edit)
-    return Script(COMMON + source, is_explicit, local_epochs, not leaves)
+    return Script(COMMON + source, is_explicit, not leaves)
 
 
 def models_of(study, script, flags, name):
@@ -108,7 +107,8 @@ def models_of(study, script, flags, name):
     site.stop()
     server.stop()
     lines = (study.workspace.path / f"{name}.jsonl").read_text().splitlines()
-    return code, site.output, np.array(list(map(json.loads, lines)))
+    # The site validates the final model once more, unless it has been stopped by then.
+    return code, site.output, np.array([json.loads(line) for line, _ in itertools.groupby(lines)])
 
 
 def cases():
@@ -125,9 +125,9 @@ def test_every_update_is_within_the_limit_or_nothing_is_sent(study, kind, flags,
     assert (norms <= LIMIT * 1.001).all(), script.source
     if code == 5:
         assert not norms.any() and "hint:" in output, script.source
-        # Only a flag that puts several iterations into one round is a reason to refuse such a script.
+        # Only a round of several iterations is a reason to refuse such a script.
         assert not script.is_explicit or "several iterations" in output, output
-        assert not script.is_explicit or flags in SETTINGS[1:4], output
+        assert not script.is_explicit or flags in SETTINGS[1:4] or ".steps(" in script.source, output
         return
     assert script.is_explicit, script.source
     assert np.isclose(norms, LIMIT, rtol=1e-3).sum() == (ROUNDS if script.is_complete else 1), output

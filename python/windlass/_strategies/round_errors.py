@@ -65,11 +65,15 @@ def missing_end(link: Launcher) -> Refused:
 
 def edit_within_round(link: Launcher) -> Refused:
     """Returns the error for an edit, such as clipping, that covers only a part of a round."""
-    flag = "--sync-every" if link.takes_local_steps else "--local-epochs"
+    if link.takes_local_steps or link.local_epochs > 1:
+        flag = "`--sync-every`" if link.takes_local_steps else "`--local-epochs`"
+        cause, other_remedy = f"with {flag}", f", or run without {flag}"
+    else:
+        cause, other_remedy = "with windlass.steps()", ""
     return refused(
-        f"the script edits its parameters at the end of an iteration, but with `{flag}`, an update consists "
-        "of several iterations, so it could exceed a limit that the edit sets",
-        hint=f"take all steps of a round in one iteration of windlass.epochs(), or run without `{flag}`",
+        f"the script edits its parameters at the end of an iteration, but {cause}, an update consists of "
+        "several iterations, so it could exceed a limit that the edit sets",
+        hint=f"take all steps of a round in one iteration of windlass.epochs(){other_remedy}",
     )
 
 
