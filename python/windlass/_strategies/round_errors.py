@@ -5,11 +5,6 @@ from .._runtime._launcher import Launcher
 from .._runtime._plain_loops import loop_around_rounds, outermost_loop
 from .._windlass import Refused
 
-END_ROUND_HINT = (
-    "clip the arrays first if you need to, and make `arrays = run.end_round(arrays)` the last line of the "
-    "loop's body; in JAX, `params = share.end_round(params)`"
-)
-
 
 def _subject(link: Launcher) -> str:
     return "a site" if link.is_private else "a script that passes validate="
@@ -59,7 +54,8 @@ def missing_end(link: Launcher) -> Refused:
     return refused(
         f"{_subject(link)} sends the arrays that the body of its loop ends with, but the script has not "
         "passed those to end_round()",
-        hint=END_ROUND_HINT,
+        hint="clip the arrays first if you need to, and make `arrays = run.end_round(arrays)` the last line "
+        "of the loop's body; in JAX, `params = share.end_round(params)`",
     )
 
 
