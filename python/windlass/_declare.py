@@ -1,4 +1,4 @@
-"""Declares what a script's labels and inputs stand for."""
+"""Declares what a site's script expects of its study."""
 
 from collections.abc import Iterable, Mapping, Set
 from typing import Any
@@ -7,8 +7,10 @@ from ._errors import refused
 from ._runtime import _names
 
 
-def declare(*, classes: Iterable[Any] | None = None, features: Iterable[Any] | None = None) -> None:
-    """Names the script's classes and features, so that all sites of a study encode their data alike.
+def declare(
+    *, classes: Iterable[Any] | None = None, features: Iterable[Any] | None = None, long_rounds: bool = False
+) -> None:
+    """Tells a study how the script encodes its data, and which rounds it accepts.
 
     `windlass describe` records the names. If a site declares different names, or the same names in a
     different order, the site fails before it sends anything. The error lists the names that the study uses.
@@ -17,6 +19,9 @@ def declare(*, classes: Iterable[Any] | None = None, features: Iterable[Any] | N
     Args:
         classes: The name of each label, in the order of the model's outputs.
         features: The name of each input, in order.
+        long_rounds: Whether a site's update may add up several iterations of `windlass.epochs` or
+            `windlass.steps`, or several epochs of a trainer. A limit that the script applies to each
+            iteration does not bound such an update.
 
     Raises:
         Refused: If a list is empty, unordered or has duplicates, or if the script has already joined or
@@ -27,6 +32,7 @@ def declare(*, classes: Iterable[Any] | None = None, features: Iterable[Any] | N
     """
     if _names.are_fixed:
         raise refused("windlass.declare() was called too late", hint="call it before join() and mean()")
+    _names.accepts_long_rounds |= long_rounds
     for kind, given in ("classes", classes), ("features", features):
         if given is None:
             continue

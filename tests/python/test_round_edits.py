@@ -132,12 +132,17 @@ def test_a_site_whose_rounds_are_within_another_loop_sends_nothing(study, source
 def test_clipping_after_every_step_relative_to_the_validated_model_bounds_a_longer_round(study):
     validate = ", validate=lambda model: seen.append(model.weight.item()) or ({'loss': 0}, 100)"
     source = script("    model.weight.data.clamp_(max=seen[-1] + 0.25)", validate=validate)
-    server, site = start_site(
-        study, "seen = []" + source.replace("epochs(3)", "epochs(6)"), "--local-epochs 2"
-    )
+    declared = "import windlass\nwindlass.declare(long_rounds=True)\nseen = []"
+    server, site = start_site(study, declared + source.replace("epochs(3)", "epochs(6)"), "--local-epochs 2")
     site.finish()
     server.finish()
     assert weight_of(study.workspace, "study") == 3 * 0.25
+
+
+def test_the_organizer_cannot_add_up_iterations_that_are_each_within_a_limit(study):
+    _, site = start_site(study, script("model.weight.data.clamp_(max=start + 5)"), "--local-epochs 2")
+    assert "windlass.declare(long_rounds=True)" in site.finish(5).stderr
+    assert not study.cohorts()
 
 
 def test_a_plain_loop_with_validate_is_refused_with_the_line_to_change(workspace):

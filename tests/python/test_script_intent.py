@@ -92,6 +92,35 @@ for epoch in windlass.epochs(2):
     assert workspace.model()["weight"].tolist() == [[12] * 24]
 
 
+def test_an_edit_of_arrays_that_end_an_epoch_counts_once(workspace):
+    source = """
+import numpy as np, windlass
+run = windlass.join({"w": np.zeros(4, np.float32)}, examples=4)
+(w,) = run.arrays()
+for epoch in windlass.epochs(2):
+    for row in np.eye(4, dtype=np.float32)[windlass.rank() :: 2]:
+        (w,) = run.share([w + row], examples=1)
+    (w,) = run.end_round([w + 10 * (epoch == 0)])
+run.finish([w])
+"""
+    assert "warning" not in workspace.train(source, f"--workers 2 {ASYNC}").stderr
+    assert workspace.model()["w"].tolist() == [12] * 4
+
+
+def test_a_worker_with_more_epochs_does_not_wait_for_an_edit_of_rank_0(workspace):
+    loop = """
+from windlass._strategies import pushing
+pushing._LOAD_SECONDS = float("inf")
+for epoch in range(1 + windlass.rank()):
+    if epoch:
+        net.weight.data.mul_(0.5)
+    for inputs in loader:
+        step(inputs)
+"""
+    train(workspace, ASYNC, COUNTING + loop)
+    assert workspace.summary()["pushes"] == 3 * 6
+
+
 def test_clamping_after_each_step_loses_no_step(workspace):
     loop = """
 for epoch in range(3):

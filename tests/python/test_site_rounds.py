@@ -12,6 +12,8 @@ from workspace import requires
 pytestmark = pytest.mark.ci
 
 LIMIT, ROUNDS, BATCHES = 0.01, 3, 4
+# With this learning rate, the change of one epoch is just within the limit, and that of two is not.
+SMALL_LR = 0.003
 SETTINGS = ["", "--local-epochs 2", "--sync-every 3", "--sync-every 6", "--mode fedbuff --buffer 1"]
 OUTER = {
     "epochs": "for epoch in windlass.epochs(20):",
@@ -34,13 +36,14 @@ def record(w):
     print(json.dumps(w.tolist()), file=open(sys.argv[1] + ".jsonl", "a"), flush=True)
     return {{"loss": 0}}, 100
 def limited(w, start):
-    return start + (w - start) * min(1, {LIMIT} / float(((w - start) ** 2).sum() ** 0.5))
+    norm = float(((w - start) ** 2).sum() ** 0.5)
+    return w if norm <= {LIMIT} else start + (w - start) * ({LIMIT} / norm)
 """
 TORCH = """
 import torch, windlass.torch
 model = torch.nn.Linear(5, 1, bias=False)
 torch.nn.init.zeros_(model.weight)
-optimizer = torch.optim.SGD(model.parameters(), 0.1)
+optimizer = torch.optim.SGD(model.parameters(), {lr})
 data = torch.utils.data.DataLoader(torch.tensor(x).flatten(0, 1), 8)
 loader = windlass.torch.join(model, optimizer, data, validate=lambda model: record(model.weight[0]))
 {outer}
@@ -60,7 +63,7 @@ run = windlass.join({{"w": np.zeros(5, np.float32)}}, examples=32, validate=lamb
     start = w.copy()
     {inner}
         for a in x:
-            (w,) = run.share([w - 0.1 * a.T @ (a @ w - 1) / 8], examples=8)
+            (w,) = run.share([w - {lr} * a.T @ (a @ w - 1) / 8], examples=8)
     {leave}
     {edit}
 """
@@ -79,9 +82,11 @@ class Script(NamedTuple):
     # Whether it says where its rounds end, and whether it completes them all.
     is_explicit: bool
     is_complete: bool
+    # Whether one iteration alone reaches the limit.
+    is_clipped: bool
 
 
-def draw_script(kind, rng):
+def draw_script(kind, rng, is_clipped):
     outer = rng.choices(list(OUTER), [6, 2, 1, 1])[0]
     local_epochs, edit, leaves = rng.choice([1, 2]), rng.choice(EDITS[kind]), rng.random() < 0.2
     source = (TORCH if kind == "torch" else ARRAYS).format(
@@ -90,9 +95,10 @@ def draw_script(kind, rng):
         batches=rng.choice(["loader", "loader", "torch.tensor(x)"]),
         leave="if epoch == 1: break" if leaves else "",
         edit=edit,
+        lr=0.1 if is_clipped else SMALL_LR / local_epochs,
     )
     is_explicit = outer in ("epochs", "steps") and (kind == "torch" or "end_round" in edit)
-    return Script(COMMON + source, is_explicit, not leaves)
+    return Script(COMMON + source, is_explicit, not leaves, is_clipped)
 
 
 def models_of(study, script, flags, name):
@@ -119,7 +125,7 @@ def cases():
 
 @pytest.mark.parametrize(("kind", "flags", "seed"), list(cases()))
 def test_every_update_is_within_the_limit_or_nothing_is_sent(study, kind, flags, seed):
-    script = draw_script(kind, random.Random(f"{kind} {flags} {seed}"))
+    script = draw_script(kind, random.Random(f"{kind} {flags} {seed}"), is_clipped=seed % 3 != 1)
     code, output, models = models_of(study, script, flags, "plain")
     norms = np.linalg.norm(np.diff(models, axis=0), axis=1)
     assert (norms <= LIMIT * 1.001).all(), script.source
@@ -130,6 +136,7 @@ def test_every_update_is_within_the_limit_or_nothing_is_sent(study, kind, flags,
         assert not script.is_explicit or flags in SETTINGS[1:4] or ".steps(" in script.source, output
         return
     assert script.is_explicit, script.source
-    assert np.isclose(norms, LIMIT, rtol=1e-3).sum() == (ROUNDS if script.is_complete else 1), output
+    sent = np.isclose(norms, LIMIT, rtol=1e-3) if script.is_clipped else norms > 0
+    assert sent.sum() == (ROUNDS if script.is_complete else 1), output
     if seed or not flags:
         np.testing.assert_array_equal(models_of(study, script, flags, "traced")[2], models)

@@ -14,6 +14,7 @@ pytestmark = pytest.mark.ci
 
 TORCH = """
 import os, sys, time, torch, windlass.torch
+windlass.declare(long_rounds=True)
 torch.manual_seed(0)
 model = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.Dropout(0.2), torch.nn.Linear(8, 1))
 optimizer = torch.optim.Adam(model.parameters(), 0.05)

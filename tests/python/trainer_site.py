@@ -234,6 +234,7 @@ if __name__ == "__main__":
     parser.add_argument("--backend", default="gloo")
     parser.add_argument("--strategy", default="ddp")
     parser.add_argument("--stream", action="store_true")
+    windlass.declare(long_rounds=True)
     script = Script(parser.parse_args())
     getattr(script, script.options.kind)()
     print(f"took {script.steps} steps")

@@ -10,6 +10,7 @@ _SHOWN_MAX = 50
 
 # The arguments of `windlass.declare`.
 declared: dict[str, list[str]] = {}
+accepts_long_rounds = False
 # Whether the script has already sent something that depends on them.
 are_fixed = False
 

@@ -2,6 +2,7 @@
 
 import functools
 import math
+import sys
 import threading
 import time
 from collections.abc import Sequence
@@ -133,11 +134,20 @@ class Pushing(Finishing):
 
     def _await_first_worker(self, has_loaded: bool) -> None:
         """After an epoch, a worker with new weights pushes only once those of rank 0 are on the servers."""
-        key = f"loads of training {self.progress.training}"
         if self.launcher.rank == 0 and self.launcher.size > 1:
-            self._store.announce(key, b"%d" % self._awaited_epoch)
+            self._store.announce(self._loads_key, b"%d" % self._awaited_epoch)
         elif self.launcher.rank > 0 and has_loaded:
-            self._store.wait_for_first(key, self._awaited_epoch, _LOAD_SECONDS)
+            self._store.wait_for_first(self._loads_key, self._awaited_epoch, _LOAD_SECONDS)
+
+    @property
+    def _loads_key(self) -> str:
+        return f"loads of training {self.progress.training}"
+
+    def _finish(self) -> None:
+        if self.launcher.rank == 0 and self._awaited_epoch and not self.is_over:
+            # Another worker may have further epochs.
+            self._store.announce(self._loads_key, b"%d" % sys.maxsize)
+        super()._finish()
 
     def after_step(self, examples: int, loss: Loss | None = None) -> None:
         super().after_step(examples, loss)

@@ -59,17 +59,29 @@ def missing_end(link: Launcher) -> Refused:
     )
 
 
+def _long_round_cause(link: Launcher) -> str:
+    if link.takes_local_steps:
+        return "`--sync-every`"
+    return "`--local-epochs`" if link.local_epochs > 1 else "windlass.steps()"
+
+
+def long_round(link: Launcher) -> Refused:
+    """Returns the error for a round that would go on after the script has ended an iteration."""
+    return refused(
+        f"with {_long_round_cause(link)}, this site's update would add up several iterations of its loop, "
+        "but the script has not allowed that",
+        hint="if the script does not limit the change of each iteration, call "
+        "windlass.declare(long_rounds=True) before it trains; otherwise take all steps of a round in one "
+        "iteration of windlass.epochs()",
+    )
+
+
 def edit_within_round(link: Launcher) -> Refused:
     """Returns the error for an edit, such as clipping, that covers only a part of a round."""
-    if link.takes_local_steps or link.local_epochs > 1:
-        flag = "`--sync-every`" if link.takes_local_steps else "`--local-epochs`"
-        cause, other_remedy = f"with {flag}", f", or run without {flag}"
-    else:
-        cause, other_remedy = "with windlass.steps()", ""
     return refused(
-        f"the script edits its parameters at the end of an iteration, but {cause}, an update consists of "
-        "several iterations, so it could exceed a limit that the edit sets",
-        hint=f"take all steps of a round in one iteration of windlass.epochs(){other_remedy}",
+        f"the script edits its parameters at the end of an iteration, but with {_long_round_cause(link)}, an "
+        "update consists of several iterations, so it could exceed a limit that the edit sets",
+        hint="take all steps of a round in one iteration of windlass.epochs()",
     )
 
 

@@ -4,7 +4,7 @@ import time
 from collections.abc import Collection
 
 from .._errors import if_script_joins, note, refused, warn
-from .._runtime import _agreement
+from .._runtime import _agreement, _names
 from .._runtime._connection import Connection
 from .._state._conventions import conventions
 from .._state._progress import Loop, Position
@@ -241,7 +241,10 @@ class Updates(Deltas):
             )
         if loop is None or not loop.counts_steps:
             self.count_epoch()
+            self._carried = []
             self.after_batches()
+            if has_edited and self._carried and not (loop is not None and loop.is_in_last_iteration):
+                self._count_once(self._carried)
 
     @property
     def _may_span_iterations(self) -> bool:
@@ -269,6 +272,9 @@ class Updates(Deltas):
         is_due = is_last or (has_epochs if self.launcher.has_epoch_rounds else self._is_due())
         if has_edited and (self._local_steps > steps or not is_due):
             raise round_errors.edit_within_round(self.launcher)
+        # A limit that has not changed the parameters yet cannot be noticed, so only the script can tell.
+        if self.launcher.is_private and not (is_due or _names.accepts_long_rounds):
+            raise round_errors.long_round(self.launcher)
         self.has_loaded_weights = False
         if is_due:
             self._synchronize(is_last=True)
