@@ -13,7 +13,7 @@ import sys
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
-from ._runtime import _private_files, _torchrun
+from ._runtime import _environment, _files, _torchrun, _unseeded
 from ._runtime._imports import after_import, before_import
 from ._runtime._launcher import Launcher, is_alone, launcher
 from ._session import session
@@ -42,10 +42,19 @@ def main() -> None:
     if link is not None and not _torchrun.expects_process_group():
         after_import("keras", _share_fits)
         after_import("tensorflow", _random.seed_tensorflow)
-        _private_files.install(link)
+        _files.install(link, link.scratch, _torchrun.run_again_with)
+        _environment.watch(on_rank=_files.end)
+        if _random.has_run_seed():
+            _unseeded.install(link.seed)
     try:
         _run_script()
+        _files.retry_setup("has ended without training")
+    except SystemExit as error:
+        _files.retry_setup(f"has exited with {error.code!r}")
+        raise
     except Exception as error:
+        _files.retry_setup(f"has failed ({type(error).__name__}: {error})")
+        _files.explain(error)
         if link is not None and _lacks_gpus(link):
             _torchrun.run_again(f"it may need all GPUs of the node ({type(error).__name__}: {error})")
         if link is not None and link.is_site and "world size" in str(error):
@@ -101,7 +110,7 @@ def _install(link: Launcher | None) -> None:
     _automatic = automatic = None if _torchrun.expects_process_group() else session.activate(Automatic)
 
     def before_process_group() -> None:
-        _private_files.end()
+        _files.end()
         if link is not None and _lacks_gpus(link):
             _torchrun.run_again("its process group needs all GPUs of the node")
         if (

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
 from ._errors import if_script_joins, refused, warn
-from ._runtime import _agreement, _exit, _opacus, _partition, _printed, _unrestored
+from ._runtime import _agreement, _exit, _opacus, _partition, _printed, _unrestored, _unseeded
 from ._runtime._connection import Connection, ServerOptimizer, restarting
 from ._runtime._imports import after_import
 from ._runtime._launcher import Launcher, is_alone, launcher, on_append
@@ -183,6 +183,7 @@ def begin(
         replica.study_names = _study_names.match(replica, link.study_variables)
     if (previous := session.current) is not None:
         previous.finish()
+    _unseeded.separate()
     declaration = _Declaration(share, examples, evaluate, validate, optimizer)
     with replica.caching_reads():
         strategy = session.latest = _next_strategy(link, replica, declaration, resume)

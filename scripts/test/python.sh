@@ -95,6 +95,11 @@ upgrade_from() {
     )
     # The script takes the changelog's upgrade step as soon as it runs under the current version.
     sed -E 's/= (run\.share\(.*\))$/= getattr(run, "end_round", list)(\1)/' tests/released/6527de78/study.sh >"$scratch/study.sh"
+    # Since 0.3.0, a new run holds out other rows of a CSV file, so only the interrupted one has the older release's model.
+    # shellcheck disable=SC2016
+    if [ "$1" != 957244ff ]; then
+        sed -i.bak 's|python3 ../compare.py study/$second|[ $kind = csv ] \|\| &|' "$scratch/study.sh"
+    fi
     bash "$scratch/study.sh" "$target/$1/bin" "$target/upgraded/bin"
 }
 

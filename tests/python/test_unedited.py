@@ -190,8 +190,12 @@ def test_a_schedule_over_a_sampler_ends_at_zero(workspace, order, mode):
         ("OneCycleLR(optimizer, 0.1, total)", EPOCH_LOOP, 3),
     ],
 )
-def test_a_schedule_that_is_too_long_stops_the_run_as_soon_as_that_shows(workspace, scheduler, loop, epochs):
-    done = launch(workspace, SCHEDULE.format(order="", scheduler=scheduler, loop=loop), code=5)
+def test_a_schedule_that_is_too_long_and_cannot_be_corrected_stops_the_run(
+    workspace, scheduler, loop, epochs
+):
+    # After this, the script could have computed its schedule from either length.
+    source = SCHEDULE.format(order="shuffle=True", scheduler=scheduler, loop=loop)
+    done = launch(workspace, source.replace("3 * len(loader)", "len(loader) and 3 * len(data) // 4"), code=5)
     assert "ends after 75 steps" in done.stderr and "WORLD_SIZE" in done.stderr
     assert len(results(done.stdout)) == epochs
 
@@ -241,7 +245,6 @@ def test_every_worker_reads_back_its_files_and_those_of_rank_0_remain(workspace,
     assert (out / "own.txt").read_text().split()[2:] == [str(own[0])] and len(set(own)) > 1
     assert np.load(out / "best.npy") == own[0]
     assert [file.name for file in out.glob("*.pt")] == ["epoch-2.pt"]
-    assert not list(workspace.path.glob("run/*.files"))
 
 
 @requires("tensorboard")

@@ -19,7 +19,7 @@ def install_hooks() -> None:
 
     def on_exception(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
         global failure
-        failure = f"{kind.__name__}: {error}"
+        failure = "\n".join([f"{kind.__name__}: {error}", *getattr(error, "__notes__", ())])
         if on_error is not None and isinstance(error, Exception) and not isinstance(error, WindlassError):
             on_error(failure)
         if isinstance(error, RunEnded):

@@ -24,6 +24,8 @@ class Hello:
     study_variables: list[str]
     # The run directory, where a worker saves the state that it needs after a restart.
     directory: Path
+    # Where the workers tell each other about the script's files, if each has a launcher of its own.
+    journal_directory: str | None
     # The name of the run directory in the user's command.
     directory_name: str
     # A site's top directory, which all runs of its study share.

@@ -24,7 +24,7 @@ from .._state import _random
 from .._state._conventions import conventions
 from .._state._table import Wanted
 from .._windlass import Client, Refused, StudyComplete, WindlassError
-from . import _exit, _island, _names, _printed, _watchdog
+from . import _environment, _exit, _files, _island, _names, _printed, _unseeded, _watchdog
 from ._federation import exit_after_study
 from ._hello import Hello
 from ._setup import Setup
@@ -105,6 +105,7 @@ class Launcher(Hello):
                 self._socket.sendall(part)
 
     def _request_setup(self, request: Any) -> Any:
+        _files.release_others()
         with self._writing:
             self._write({"setup": request})
             readable = select.poll()
@@ -220,6 +221,8 @@ class Launcher(Hello):
                 hint="pass the function that trains its client to windlass.train_clients()",
             )
         _names.check(self)
+        _files.on_join()
+        _unseeded.separate()
         self.setup.on_join(options.get("examples", 0))
         self.has_joined = True
         record_user_modules()
@@ -394,6 +397,7 @@ def rank() -> int:
         if windlass.rank() == 0:
             print("training is complete")
     """
+    _environment.on_read("RANK")
     return worker_info().rank
 
 
@@ -409,6 +413,7 @@ def world_size() -> int:
     Example:
         files = all_files[windlass.rank() :: windlass.world_size()]
     """
+    _environment.on_read("WORLD_SIZE")
     return worker_info().size
 
 

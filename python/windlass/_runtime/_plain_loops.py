@@ -1,4 +1,4 @@
-"""Reads from the stack and the source which loops a script is in. Only refusals may depend on that."""
+"""Reads from the stack and the source which loops a script is in. No round depends on that."""
 
 import ast
 import contextlib
@@ -17,6 +17,10 @@ Loop = ast.For | ast.While
 # The functions whose arguments are those of `range`, and the progress bars that wrap an iterable.
 _RANGES = ("range", "trange", "windlass.epochs", "windlass.steps")
 _WRAPPERS = ("tqdm", "track")
+# The functions with which a loop takes a number of batches, repeats without end, or ends the script.
+_LIMITS = ("range", "trange", "steps", "islice")
+_ENDLESS = ("count", "cycle", "repeat")
+_EXITS = ("exit", "quit")
 _TRAINERS = ("keras", "lightning", "pytorch_lightning", "transformers")
 
 
@@ -28,6 +32,24 @@ def counts_batches() -> bool:
     while isinstance(call, ast.Call) and call.args and ast.unparse(call.func).split(".")[-1] in _WRAPPERS:
         call = call.args[0]
     return isinstance(call, ast.Call) and ast.unparse(call.func).removeprefix("tqdm.") in _RANGES
+
+
+def may_count_steps() -> bool:
+    """Whether a script that asks for a batch may stop after a number of steps, rather than of epochs."""
+    loops = [loop for loop, _ in _running_loops()]
+    if not loops or any(frame.f_code.co_flags & inspect.CO_GENERATOR for frame in user_frames()):
+        return True
+    if any(isinstance(loop, ast.While) or _calls(loop.iter, _ENDLESS) for loop in loops):
+        return True
+    batches = loops[0]
+    assert isinstance(batches, ast.For)
+    leaves = any(isinstance(node, ast.Break | ast.Return) for node in ast.walk(batches))
+    return leaves or _calls(batches, _EXITS) or _calls(batches.iter, _LIMITS)
+
+
+def _calls(tree: ast.AST, names: tuple[str, ...]) -> bool:
+    calls = (node for node in ast.walk(tree) if isinstance(node, ast.Call))
+    return any(ast.unparse(call.func).rpartition(".")[2] in names for call in calls)
 
 
 def outermost_loop() -> tuple[str, str] | None:

@@ -5,6 +5,7 @@ import sys
 from typing import NoReturn
 
 from .._errors import note, with_hint
+from . import _files
 from ._launcher import TORCHRUN_VARIABLE, Launcher
 
 # Set to 1 if the script is known to open a process group.
@@ -72,8 +73,13 @@ def note_repeated_local_rank(launcher: Launcher) -> None:
 
 def run_again(reason: str) -> NoReturn:
     """Replaces this process with one that expects a process group from the script's first line."""
-    print(f"note: running the script again, because {reason}", file=sys.stderr)
-    print(f"hint: set {PROCESS_GROUP_VARIABLE}=1 to avoid this", file=sys.stderr, flush=True)
+    _files.release_others()
+    run_again_with(PROCESS_GROUP_VARIABLE, f"{reason}\nhint: set {PROCESS_GROUP_VARIABLE}=1 to avoid this")
+
+
+def run_again_with(variable: str, reason: str) -> NoReturn:
+    """Replaces this process with one that has this environment variable."""
+    print(f"note: running the script again, because {reason}", file=sys.stderr, flush=True)
     sys.stdout.flush()
     os.chdir(_ORIGINAL_DIRECTORY)
-    os.execve(sys.executable, sys.orig_argv, _ORIGINAL_ENVIRONMENT | {PROCESS_GROUP_VARIABLE: "1"})
+    os.execve(sys.executable, sys.orig_argv, _ORIGINAL_ENVIRONMENT | {variable: "1"})

@@ -19,6 +19,7 @@ from typing import Any, Literal
 import numpy as np
 
 from .._state import _own_generators
+from . import _files
 from ._sources import is_user_file, user_frames
 
 _NUMBERS = (type(None), bool, int, float, np.number, np.bool_)
@@ -162,13 +163,20 @@ def watch_appends(on_append: Callable[[str], None]) -> None:
     def open_and_report(file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
         opened = original(file, mode, *args, **kwargs)
         if "a" in mode and not isinstance(file, int) and _is_result(Path(os.fsdecode(file))):
-            if sys._getframe(1).f_globals.get("__name__", "").partition(".")[0] not in _LOGGING_PACKAGES:
+            if _calling_package() not in _LOGGING_PACKAGES:
                 on_append(os.fsdecode(file))
         return opened
 
     # Pickle finds a function by its module and its name.
     open_and_report.__module__ = "builtins"
     builtins.open = io.open = open_and_report
+
+
+def _calling_package() -> str:
+    frame = sys._getframe(2)
+    while frame.f_back is not None and frame.f_globals.get("__package__") == _files.__name__:
+        frame = frame.f_back
+    return str(frame.f_globals.get("__name__", "")).partition(".")[0]
 
 
 def _is_result(path: Path) -> bool:

@@ -19,6 +19,8 @@ class Conventions:
     has_fewer_server_optimizers: bool = False
     # A round of `--sync-every` does not end with an epoch, and the step of each optimizer counts.
     counts_rounds_by_steps_alone: bool = False
+    # The workers of an unedited script have their own losses and generators, and count only their own steps.
+    leaves_workers_apart: bool = False
 
 
 # Those of this process's run, once it has connected to the launcher.

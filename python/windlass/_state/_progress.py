@@ -338,6 +338,11 @@ class Progress:
                 if other.epoch > cursor.epoch and not other.outlived_steps:
                     other.outlived_steps = self.steps - cursor.steps_at_start
 
+    def reopen_epoch(self, cursor: Cursor) -> None:
+        """Undoes `close_epoch` for an epoch in which the script turns out to train after all."""
+        self._cursors[cursor.epoch] = self._latest = cursor
+        self._untrained.discard(cursor.epoch)
+
     def mark_trained(self) -> None:
         """Records that the script has computed a gradient, or taken a step, on its current batches."""
         self.give_up("the script trained before it reached the saved position")

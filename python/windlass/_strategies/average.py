@@ -4,7 +4,7 @@ import math
 import struct
 import zlib
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -25,9 +25,19 @@ from .statistics import Statistics
 from .table_sharing import TableSharing
 
 # What each worker sends with its gradients: whether it had a real batch, whether it has loaded weights, a
-# hash of its optimizer settings, a hash of its first gradient, and a hash of its fingerprint if it has one.
-_HEADER = struct.Struct("<??III")
+# hash of its optimizer settings, a hash of its first gradient, a hash of its fingerprint if it has one, and
+# its `Pace`.
+_HEADER = struct.Struct("<??IIIQ?")
 _ACTIVITY = "averaging gradients"
+
+
+class Pace(NamedTuple):
+    """Where a worker is among its batches. Workers differ in that once a script has skipped a batch."""
+
+    # The batches that follow the current one in the epoch, if that is known.
+    remaining: int = 0
+    # Whether the script has skipped the batch that the others compute this gradient on.
+    has_skipped: bool = False
 
 
 class Average(Strategy):
@@ -46,7 +56,11 @@ class Average(Strategy):
         self._weight = 0.0
         self._exchanges = 0
         self._begins_step = True
+        # Whether this worker has taken another's batch in place of one that its script has skipped.
+        self.may_repeat_batch = False
         self._has_seen_nan = False
+        # This worker's pace for the next exchange, and that of all workers in the latest one.
+        self.pace, self.paces = Pace(), [Pace()]
         # The parameters after the last step, if the next exchange is to compare them.
         self._fingerprint: drift.Fingerprint | None = None
 
@@ -125,9 +139,10 @@ class Average(Strategy):
         return self._receive(*result)
 
     def _header(self, gradients: Sequence[Flat], weight: float, settings: bytes) -> bytes:
-        first = _hash_unless_zero(gradients) if self._exchanges == 0 else 0
+        first = _hash_unless_zero(gradients) if self._exchanges == 0 and not self.may_repeat_batch else 0
         parameters = 0 if self._fingerprint is None else zlib.crc32(_tree.dumps(self._fingerprint))
-        return _HEADER.pack(weight > 0, self.has_loaded_weights, zlib.crc32(settings), first, parameters)
+        hashes = zlib.crc32(settings), first, parameters
+        return _HEADER.pack(weight > 0, self.has_loaded_weights, *hashes, *self.pace)
 
     def _work(self, examples: int, loss: float | None) -> tuple[int, float, bool] | None:
         is_counted = not (self.is_over or self._checkpoints.is_repeating)
@@ -141,7 +156,8 @@ class Average(Strategy):
         return [message[_HEADER.size :] for message in messages.values() if message[0]]
 
     def _check_headers(self, headers: dict[int, tuple[Any, ...]]) -> None:
-        _, has_loaded, settings, first_gradients, parameters = zip(*headers.values(), strict=True)
+        _, has_loaded, settings, first_gradients, parameters, *paces = zip(*headers.values(), strict=True)
+        self.paces = list(map(Pace, *paces))
         if len(set(settings)) > 1:
             ranks = list(headers)
             other = next(rank for rank, own in zip(ranks, settings, strict=True) if own != settings[0])

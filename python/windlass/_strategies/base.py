@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from .._errors import diagnostic, if_script_joins, note, refused, warn
-from .._runtime import _agreement
+from .._runtime import _agreement, _unseeded
 from .._runtime._connection import Connection
 from .._runtime._unrestored import LoopVariables
 from .._state import _model_file, _random, _tree
@@ -315,6 +315,8 @@ class Strategy(abc.ABC):
                 _random.end_secrecy()
             self._record_loads()
             self._finish()
+            if not self.launcher.is_private:
+                _unseeded.unite(self.launcher.seed, self.progress.training)
             self.connection.detach_history()
             self.is_finished = True
             if self._milestones is not None:

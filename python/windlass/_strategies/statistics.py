@@ -39,7 +39,8 @@ class Statistics:
             if newly_moving := {self._names[i] for _, changed, _ in notes.values() for i in changed}:
                 self._constant = {n: a for n, a in self._constant.items() if n not in newly_moving}
                 continue
-            self._replica.write(dict(zip(floats, layout.views(mean), strict=True)))
+            if any(is_real for is_real, *_ in notes.values()):
+                self._replica.write(dict(zip(floats, layout.views(mean), strict=True)))
             if len({digest for *_, digest in notes.values()}) > 1:
                 source = next((rank for rank, (is_real, *_) in notes.items() if is_real), None)
                 self._replica.write(self._peers.broadcast(exact.copy, "copying buffers", source))

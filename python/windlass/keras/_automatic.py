@@ -11,7 +11,7 @@ import keras
 from keras.src.trainers.data_adapters import array_data_adapter, array_slicing
 
 from .._errors import refused
-from .._runtime import _partition, _private_files
+from .._runtime import _files, _partition
 from .._runtime._launcher import rank, seed, worker_info, worker_settings, world_size
 from .._session import Driver, session
 from .._shard import shard
@@ -43,7 +43,7 @@ def fit(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         _fits += 1
         share._options = share._options._replace(pace=_partition_data(arguments))
     arguments["callbacks"] = [share, *callbacks]
-    _private_files.begin_training()
+    _files.end_setup()
     history = original(*bound.args, **bound.kwargs)
     if world_size() > 1 and (tf := sys.modules.get("tensorflow")) is not None:
         # The workers have drawn different numbers, and must shuffle the data of their next fit alike.

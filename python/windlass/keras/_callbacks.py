@@ -7,7 +7,7 @@ from typing import Any
 import keras
 import numpy as np
 
-from .._runtime import _private_files
+from .._runtime import _files
 from .._runtime._launcher import world_size
 from .._state import _objects
 
@@ -31,7 +31,7 @@ def without_files(callback: Any) -> Any:
     # These write in native code.
     if isinstance(callback, (_callbacks.TensorBoard, getattr(_callbacks, "OrbaxCheckpoint", ()))):
         return _callbacks.Callback()
-    if _private_files.are_active():
+    if _files.are_copies():
         return callback
     if isinstance(callback, _callbacks.ModelCheckpoint):
         callback._save_model = lambda epoch, batch, logs: callback._should_save_model(epoch, batch, logs, "")

@@ -84,6 +84,7 @@ LOADER_NEXT = Patch(_compat.LoaderIterator, "__next__")
 LOADER_NEXT_INDICES = Patch(*_compat.NEXT_INDICES)
 BATCH_SAMPLER_ITER = Patch(BatchSampler, "__iter__")
 LOADER_PROCESSES = Patch(*_compat.START_PROCESSES)
+SCALER_SCALE = Patch(torch.amp.GradScaler, "scale")
 SCALER_STEP = Patch(torch.amp.GradScaler, "step")
 # Scripts often import clip_grad_norm_ by name, so the function that it calls is replaced.
 TOTAL_NORM = [Patch(*_compat.TOTAL_NORM), Patch(nn.utils, "get_total_norm")]

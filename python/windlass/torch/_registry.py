@@ -36,6 +36,16 @@ def _record(value: T) -> T:
     return value
 
 
+def next_number() -> int:
+    """Returns a number between those of the objects so far and those of later ones."""
+    return next(_numbers)
+
+
+def number_of(scheduler: LRScheduler) -> int:
+    """Returns a scheduler's place in the order of creation."""
+    return next(number for number, other in _objects[LRScheduler].items() if other is scheduler)
+
+
 def live(kind: type[T]) -> list[T]:
     """Returns the objects of one kind, oldest first."""
     return list(_objects[kind].values())

@@ -66,6 +66,8 @@ pub(super) struct Hello {
     syncs_in_background: bool,
     /// The run directory, where the worker saves what it needs after a restart.
     pub(super) directory: PathBuf,
+    /// Where the workers tell each other about the script's files, if each has a launcher of its own.
+    pub(super) journal_directory: Option<PathBuf>,
     /// The name of the run directory in the user's command.
     directory_name: String,
     /// A site's top directory, which all runs of its study share.
@@ -107,6 +109,7 @@ struct Conventions {
     retains_compiled_prefix: bool,
     has_fewer_server_optimizers: bool,
     counts_rounds_by_steps_alone: bool,
+    leaves_workers_apart: bool,
 }
 
 impl Conventions {
@@ -117,6 +120,7 @@ impl Conventions {
         retains_compiled_prefix: true,
         has_fewer_server_optimizers: true,
         counts_rounds_by_steps_alone: true,
+        leaves_workers_apart: true,
     };
 }
 
@@ -133,7 +137,11 @@ impl Hello {
         let (conventions, averaging_obstacle) = match plan.format {
             ..4 => (Conventions::BEFORE_FORMAT_4, Some("the strategy that it began with")),
             format => (
-                Conventions { counts_rounds_by_steps_alone: format < 21, ..Conventions::default() },
+                Conventions {
+                    counts_rounds_by_steps_alone: format < 21,
+                    leaves_workers_apart: format < 21,
+                    ..Conventions::default()
+                },
                 plan.averaging_obstacle(),
             ),
         };
@@ -173,6 +181,7 @@ impl Hello {
             },
             syncs_in_background: interval.map_or(plan.mode.in_flight(), |interval| interval.in_flight) > 1,
             directory: absolute(run),
+            journal_directory: options.node.as_ref().map(|_| absolute(run)),
             directory_name: absolute(run).file_name().unwrap_or_default().to_string_lossy().into_owned(),
             site_directory: options.site_directory.as_deref().map(absolute),
             models_to_validate: options.models_to_validate.clone(),

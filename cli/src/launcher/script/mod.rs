@@ -17,6 +17,7 @@
 
 mod evaluator;
 mod hello;
+mod journal;
 mod options;
 mod requests;
 mod resources;
@@ -51,6 +52,7 @@ use super::signals::Interrupts;
 use crate::config::{ModelSpec, ScriptHints, placeholders};
 use evaluator::ScriptEvaluator;
 use hello::Hello;
+use journal::Journal;
 pub(crate) use options::ScriptOptions;
 use requests::Requests;
 pub(super) use setup::ScriptSetup;
@@ -101,6 +103,7 @@ pub(super) struct Script {
     pub(super) transcript: Option<Transcript>,
     /// A process that has not joined after this long is reported as loading, well before any timeout.
     report_after: Duration,
+    _journal: Option<Journal>,
     // Dropped last, because it contains the sockets.
     directory: ScratchDirectory,
 }
@@ -131,6 +134,8 @@ impl ScriptWorkers {
             *result = preserve(result, directory.path())?;
         }
         let hello = Hello::new(plan, run, &options);
+        let journal = hello.journal_directory.as_ref().zip(workers.first());
+        let journal = journal.map(|(directory, &worker)| Journal::claim(directory, worker));
         let setup =
             plan.study.map_or_else(|| ScriptSetup::among(workers.len() as u32), |_| ScriptSetup::default());
         let requests = Arc::new(Requests::new(run, &plan.cluster, options.restarts, setup));
@@ -149,6 +154,7 @@ impl ScriptWorkers {
             report_after: Duration::from_secs(
                 plan.cluster.join_deadline_s.min(plan.cluster.rejoin_deadline_s),
             ) / 4,
+            _journal: journal,
             directory,
         };
         Ok(Self { children: Children::new(run)?, script })

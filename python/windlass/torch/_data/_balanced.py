@@ -40,7 +40,13 @@ class BalancedEpoch(Epoch):
         self.progress.completed = self.completed
         # The batches that are being loaded.
         self._pending = deque[int]()
-        self._data = fetcher.load(self._claim())
+        self._fetcher, self._claimed = fetcher, self._claim()
+        self.reload()
+
+    def reload(self) -> None:
+        """Starts loading the remaining batches, after the fetcher has been used for others."""
+        pending = [self._order[batch] for batch in self._pending]
+        self._data = self._fetcher.load(itertools.chain(pending, self._claimed))
 
     def first_indices(self, batches: int) -> Indices:
         """Returns the examples of this worker's first batch. A loop that does not train gets no other."""

@@ -82,13 +82,17 @@ class IndexEpoch(Epoch):
         division: Division,
         fetcher: Fetcher,
         dataset: Any,
+        all_draw: bool = False,
     ) -> None:
+        """With `all_draw`, every worker draws an order, so that generators that were alike stay so."""
         fetcher.draw_seed(is_repeated=cursor.is_resumed and strategy.progress.target is None)
         if not isinstance(strategy, Average):
             steps, self.completed = independent_steps(
                 _own_order(strategy, batching, division, cursor.epoch), cursor.offset
             )
         elif division is Division.SHARED:
+            if all_draw and cursor.details is None and not strategy.peers.is_leader:
+                batching.draw()
             steps, self.completed = _shared_steps(strategy, cursor, batching, dataset)
         else:
             steps, self.completed = _padded_steps(strategy, cursor, batching, division)
@@ -97,7 +101,22 @@ class IndexEpoch(Epoch):
         self.completed += skipped
         # Until it is loaded, the data of a step is its indices.
         self.steps, self._next = steps[skipped:], 0
-        self._data = fetcher.load([step.data for step in self.steps])
+        self._fetcher = fetcher
+        self.reload()
+
+    def reload(self) -> None:
+        """Starts loading the remaining batches, after the fetcher has been used for others."""
+        self._data = self._fetcher.load([step.data for step in self.steps[self._next :]])
+
+    @property
+    def remaining(self) -> int:
+        """The number of batches that have not been delivered."""
+        return len(self.steps) - self._next
+
+    def add_filler(self, like: int) -> None:
+        """Appends a filler with the examples of the step that had this many others before it."""
+        self.steps.append(Batch(self.steps[like].data, 0, False, self.steps[-1].offset))
+        self.reload()
 
     def first_indices(self, batches: int) -> Indices:
         """Returns the examples of this worker's first batches."""

@@ -1,4 +1,4 @@
-"""Stops an unedited script whose learning rate schedule counts the batches of all workers.
+"""Stops an unedited script whose learning rate schedule counts the batches of all workers, uncorrected.
 
 A scheduler's *horizon* is the step at which its schedule ends. It is wrong only if the script's epochs would
 reach it in a single process, and end well before it on this worker.
@@ -6,13 +6,11 @@ reach it in a single process, and end well before it on this worker.
 
 import math
 import weakref
-from collections.abc import Callable
 
-from torch.optim import lr_scheduler
 from torch.optim.lr_scheduler import LRScheduler
 
 from ..._errors import diagnostic, refused
-from .. import _compat, _registry
+from .. import _pace, _registry
 from .._exchange._training import Training
 
 # The complete epochs of each scheduler so far.
@@ -31,7 +29,7 @@ def check_epoch(training: Training, whole: int, own: int) -> None:
     def check(left: int) -> None:
         for scheduler, epochs, steps in progress:
             # The script may have trained on since, or may step this scheduler once per epoch.
-            if scheduler.last_epoch <= steps + 1 and steps > epochs:
+            if scheduler.last_epoch <= steps + 1 and steps > epochs and scheduler not in _pace.paces:
                 _check(scheduler, epochs + left, steps / epochs, whole, own)
 
     loop = training.strategy.progress.loop
@@ -48,22 +46,10 @@ def _check(scheduler: LRScheduler, epochs: int, steps_per_epoch: float, whole: i
     # `len(dataset) // batch_size` omits the last batch.
     candidates.add(epochs * ((whole - 1) // batches_per_step))
     for horizon in sorted(candidates):
-        if horizon > steps + epochs and _ends_at(scheduler, horizon):
+        if horizon > steps + epochs and _pace.ends_at(scheduler, horizon):
             raise refused(
                 f"the script's {type(scheduler).__name__} ends after {horizon:,} steps, as one process would "
                 f"take, but each worker takes {steps:,}, so the learning rate would miss its final value",
                 hint="compute the schedule's length from len(loader) of a loader that shuffles, or divide it "
                 'by int(os.environ.get("WORLD_SIZE", 1))',
             )
-
-
-def _ends_at(scheduler: LRScheduler, step: int) -> bool:
-    if isinstance(scheduler, lr_scheduler.SequentialLR):
-        return _ends_at(_compat.parts_of(scheduler)[-1], step - _compat.last_milestone(scheduler))
-    if isinstance(scheduler, lr_scheduler.LambdaLR):
-        return any(_is_zero_from(function, step) for function in scheduler.lr_lambdas)
-    return any(getattr(scheduler, name, None) == step for name in ("total_steps", "T_max", "total_iters"))
-
-
-def _is_zero_from(function: Callable[[int], float], step: int) -> bool:
-    return abs(function(step)) < 1e-12 < function(step - 1)

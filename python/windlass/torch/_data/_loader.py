@@ -1,12 +1,11 @@
 """The loader that `join` returns."""
 
-import contextlib
 import gc
 import itertools
 import sys
-import threading
 import weakref
 from collections.abc import Generator, Iterator
+from fractions import Fraction
 from types import FrameType, GeneratorType
 from typing import Any
 
@@ -14,16 +13,14 @@ import numpy as np
 import torch
 from torch.utils.data import DistributedSampler, RandomSampler
 
-from ..._batches import Batch, Epoch, StreamEpoch, deliver
-from ..._errors import if_script_joins, note, refused, warn
+from ..._batches import Epoch, StreamEpoch
+from ..._errors import if_script_joins, note, refused
 from ..._runtime import _agreement, _island
 from ..._runtime._launcher import rank, report_changed_resume, worker_info, world_size
-from ..._runtime._plain_loops import counts_batches
 from ..._state._progress import Cursor
 from .. import _privacy
 from .._exchange._average import AverageTraining
 from .._exchange._events import TrainingEvents
-from .._exchange._prefetch import Prefetch, QueuedEpoch, may_read_ahead
 from .._exchange._training import Training
 from .._observer import driver
 from .._steps import examples_in
@@ -32,6 +29,7 @@ from ._balanced import BalancedEpoch
 from ._epochs import Fetcher, IndexEpoch
 from ._order import Batching, Division, division_of, has_indices, length_of, sampler_of, total_if_sharded
 from ._stream import Stream
+from ._training_epoch import TrainingEpoch
 
 
 class PartitionedLoader:
@@ -68,8 +66,6 @@ class PartitionedLoader:
         self._examples = _agreement.describe_examples(self._common, is_reshuffled) if is_compared else None
         # Whether the script may also use this loader for loops that do not train, and whether it has trained.
         self.is_guessed = self.has_trained = False
-        # Whether the script has got this worker's length before it trained on the loader.
-        self.has_told_length = False
         # Whether iterating over the original loader leads to this one, under `python -m windlass`.
         self.is_automatic = False
         self._latest: weakref.ref[_Iterator] | None = None
@@ -145,7 +141,7 @@ class PartitionedLoader:
         if training.step_count:
             # A script that makes a new loader during its training may draw other examples for each epoch.
             self._examples = None
-        return _TrainingEpoch(self, training, completed).batches()
+        return TrainingEpoch(self, training, completed).batches()
 
     def read_all(self) -> Iterator[Any]:
         """Returns the original loader's iterator."""
@@ -197,8 +193,17 @@ class PartitionedLoader:
                 training.strategy, cursor, self._batching, self._fetcher, training.schedules
             )
             return self.balanced
-        dataset = self.original.dataset
-        return IndexEpoch(training.strategy, cursor, self._batching, self.division, self._fetcher, dataset)
+        dataset, all_draw = self.original.dataset, training.between_epochs is not None
+        return IndexEpoch(
+            training.strategy, cursor, self._batching, self.division, self._fetcher, dataset, all_draw
+        )
+
+    def pace(self, training: Training) -> Fraction | None:
+        """Returns how many batches one process would have for each of this worker's, if that is more."""
+        if self._batching is None or length_of(self.original.batch_sampler) is None:
+            return None
+        whole, own = len(self.original.batch_sampler), self.own_length(training.averages)
+        return Fraction(whole, own) if whole > own > 0 else None
 
     def _examples_in(self, batch: Any) -> int:
         # An empty batch of Opacus is a step too, and the sizes of its batches are private.
@@ -246,7 +251,7 @@ class PartitionedLoader:
 
     def after_training_epoch(self, training: Training) -> None:
         """Called after the last batch of an epoch in which the script has trained."""
-        if self.is_guessed and not self.has_told_length and self._batching is not None:
+        if self.is_guessed and self._batching is not None:
             whole = len(self.original.batch_sampler)
             _horizon.check_epoch(training, whole, self.own_length(training.averages))
 
@@ -317,122 +322,3 @@ def _is_enumerated(frame: FrameType) -> bool:
         isinstance(source, GeneratorType) and source.gi_frame is frame
         for source in gc.get_referents(*counters)
     )
-
-
-class _TrainingEpoch:
-    """Reports one epoch of a loader to the training, while the script gets its batches."""
-
-    _epoch: QueuedEpoch
-    _cursor: Cursor | None = None
-
-    def __init__(self, loader: PartitionedLoader, training: Training, completed: list[int]) -> None:
-        self._loader, self._training, self._completed = loader, training, completed
-        # A loop that does not train gets the batches of the other workers too, if there are any.
-        link = training.strategy.launcher
-        self._may_get_all = loader.is_guessed and (link.clients > 1 or link.is_site)
-        self._loaded = 0
-
-    def batches(self) -> Generator[Any, None, None]:
-        """Yields the script's batches."""
-        self._training.end_prefetches()
-        delivery, may_queue = self._deliver(), self._loader.queues_prefetched
-        with contextlib.ExitStack() as cleanup:
-            cleanup.callback(delivery.close)
-            for batch in delivery:
-                self._loaded += 1
-                may_queue &= self._loaded == 1
-                if may_queue and threading.current_thread() is not threading.main_thread():
-                    # The script may train before this thread asks again.
-                    prefetch = self._begin_prefetch(delivery)
-                    cleanup.callback(prefetch.close)
-                    yield batch.data
-                else:
-                    yield batch.data
-                    if self._cursor is not None and self._cursor.has_trained:
-                        continue
-                    if not (may_queue and may_read_ahead()):
-                        if self._may_get_all:
-                            break
-                        continue
-                    prefetch = self._begin_prefetch(delivery)
-                    cleanup.callback(prefetch.close)
-                if (yield from self._read_ahead(prefetch)):
-                    # The script has yet to train on the last batches.
-                    cleanup.pop_all()
-                    return
-                break
-            else:
-                return
-        self._training.unpartitioned_loops += 1
-        try:
-            yield from self._loader.read_rest(self._epoch.source, self._loaded)
-        finally:
-            self._training.unpartitioned_loops -= 1
-
-    def _begin_prefetch(self, delivery: Generator[Batch, None, None]) -> Prefetch:
-        prefetch = Prefetch(self._training.strategy, self._epoch, delivery)
-        self._training.prefetches.append(prefetch)
-        return prefetch
-
-    def _read_ahead(self, prefetch: Prefetch) -> Generator[Any, None, bool]:
-        """Yields this worker's further batches. Returns False if the loop turns out not to train."""
-        while (batch := prefetch.load()) is not None and (batch.examples or self._will_train(prefetch)):
-            self._loaded += 1
-            yield batch.data
-        return self._will_train(prefetch)
-
-    def _will_train(self, prefetch: Prefetch) -> bool:
-        if prefetch.has_trained or not self._may_get_all or isinstance(self._epoch.source, BalancedEpoch):
-            return True
-        # A prefetcher may load all of a short epoch before the first step.
-        is_in_thread = threading.current_thread() is not threading.main_thread()
-        is_short = self._loaded == 1 and isinstance(sampler_of(self._loader.original), RandomSampler)
-        return (is_in_thread or is_short) and any(m.training for m in self._training.replica.modules)
-
-    def _open(self, cursor: Cursor) -> Epoch:
-        self._epoch = QueuedEpoch(self._loader.open_epoch(self._training, cursor))
-        self._cursor, self._completed[0] = cursor, self._epoch.completed
-        return self._epoch
-
-    def _deliver(self) -> Generator[Batch, None, None]:
-        """Makes each batch the current one in turn."""
-        loader, training = self._loader, self._training
-        key, steps_before = object(), training.strategy.progress.steps
-        is_complete, may_balance = False, training.strategy.launcher.mode == "async"
-        try:
-            with contextlib.closing(deliver(training.strategy, self._open)) as batches:
-                for batch in batches:
-                    cursor = self._cursor
-                    assert cursor is not None
-                    training.on_batch(key, batch)
-                    # A prefetcher may load the first batches before the script's loop begins.
-                    if cursor.has_trained and may_balance:
-                        cursor.is_shared, may_balance = cursor.is_shared and not counts_batches(), False
-                    yield batch
-                    if cursor.has_trained and not loader.has_trained:
-                        loader.on_first_training(training, cursor)
-            is_complete = True
-            self._check_complete(training.strategy.progress.steps - steps_before)
-        finally:
-            training.on_epoch_end(key)
-            if self._cursor is not None and isinstance(epoch := self._epoch.source, BalancedEpoch):
-                loader.balanced = None
-                epoch.close(is_complete)
-            if self._cursor is not None and not self._cursor.has_trained:
-                # No step has used these examples.
-                training.steps.take_examples()
-
-    def _check_complete(self, steps: int) -> None:
-        if not steps:
-            self._training.manual_update_check.run()
-        if self._cursor is None or not self._loaded:
-            return
-        if self._cursor.has_trained:
-            self._loader.after_training_epoch(self._training)
-        elif self._may_get_all or not self._loader.is_guessed:
-            warn(
-                "loop-without-training",
-                "a loop over the loader did not train, and got only this worker's batches",
-                hint="to evaluate on all batches, put it inside torch.no_grad(); to train, call "
-                "backward() in it, or its examples are not counted",
-            )

@@ -13,13 +13,15 @@ from torch.optim import Optimizer
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SequentialSampler
 
 from ..._errors import refused, warn
-from ..._runtime import _private_files, _torchrun
+from ..._runtime import _files, _torchrun
 from ..._runtime._launcher import launcher, worker_settings, world_size
 from ..._session import session
-from .. import _compat, _patches, _registry, _validation
+from .. import _compat, _pace, _patches, _registry, _validation
 from .._data._loader import PartitionedLoader
 from .._data._order import Division, has_indices, length_of, sampler_of
+from .._exchange import _scheduler_steps
 from .._exchange._events import TrainingEvents
+from .._exchange._shown_loss import remember_unscaled
 from .._exchange._training import Training
 from .._islands import _group, _sampling
 from .._islands._group import is_island
@@ -50,10 +52,12 @@ class Automatic(Joined):
         self._attached: weakref.WeakSet[Any] = weakref.WeakSet()
         self._forward_hook = register_module_forward_pre_hook(self._before_forward)
         _patches.LOADER_ITER.install(self._iterate)
+        _patches.SCALER_SCALE.install(remember_unscaled)
 
     def deactivate(self) -> None:
         self._forward_hook.remove()
         _patches.LOADER_ITER.undo()
+        _patches.SCALER_SCALE.undo()
         super().deactivate()
 
     def _iterate(self, iterate: Callable[..., Iterator[Any]], loader: DataLoader[Any]) -> Iterator[Any]:
@@ -91,6 +95,9 @@ class Automatic(Joined):
         # A site has all of its data, and may yet turn out to be an island.
         if not _may_train(loader) or _awaits_process_group() or self._is_site and _group.size() == 1:
             return None
+        # A schedule that advances for all workers may compute its length in each step.
+        if _pace.is_advancing and _pace.paces:
+            return None
         partitioned, training = vars(loader).get(_ATTRIBUTE), self.training
         is_before_steps = training is None or not training.step_count or self._new_optimizers()
         shuffles = _sampling.shuffles(loader) if is_island() else _looks_like_training(loader)
@@ -103,7 +110,7 @@ class Automatic(Joined):
         if partitioned.division is Division.OWN and not is_island() or not partitioned.has_indices:
             return None
         self.has_guessed_length = True
-        partitioned.has_told_length |= not partitioned.has_trained
+        _scheduler_steps.on_length_told()
         return partitioned.length_for_script(averages)
 
     def _before_forward(self, module: nn.Module, _: Any) -> None:
@@ -111,6 +118,8 @@ class Automatic(Joined):
             return
         if torch.is_grad_enabled() and module.training:
             self.join_if_ready()
+            if isinstance(training := self.training, Training) and training.between_epochs is not None:
+                training.between_epochs.before_training()
         elif self.training is not None and module in self.training.replica.modules:
             # If the script accumulates gradients, no step may follow its last batch.
             for prefetch in self._prefetches():
@@ -173,7 +182,7 @@ class Automatic(Joined):
                 "and the names in model.safetensors start with `0.`, `1.` and so on",
                 hint="if that model is finished, delete its optimizer and scheduler before the next training",
             )
-        _private_files.begin_training()
+        _files.end_setup()
         self.begin(self._request(modules, optimizers, loader, trainer))
         self._attach(trainer)
 

@@ -60,6 +60,8 @@ class Joined(TorchDriver):
         self.join_if_ready()
         if (training := self.training) is None:
             return run_backward()
+        if isinstance(training, Training):
+            training.before_training()
         for prefetch in self._prefetches():
             prefetch.before_backward()
         training.backward(run_backward, roots, loss_of(roots))

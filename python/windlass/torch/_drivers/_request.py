@@ -12,6 +12,7 @@ from ..._errors import diagnostic, note, refused, warn
 from ..._runtime import _partition
 from ..._runtime._launcher import Launcher
 from ..._session import session
+from ..._state._conventions import conventions
 from ..._strategies import Average, Gradients, choose
 from .. import _compat, _privacy
 from .._data._loader import PartitionedLoader
@@ -67,6 +68,9 @@ def start(
             "the optimizer has parameters outside the model that was passed to join(); this run shares them, "
             "but in a study they stay at each site"
         )
+    is_shared = link.size > 1 and not (link.is_private or private or is_island())
+    if request.is_automatic and is_shared and not conventions.leaves_workers_apart:
+        training.adapt()
     if private:
         training.privacy = _privacy.Privacy(link, private)
         if loader is not None and not loader.is_guessed:

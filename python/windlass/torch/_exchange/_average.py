@@ -19,6 +19,7 @@ from .._transfer import mark_ready
 from ._early import EarlySending, gradient_state, has_changed
 from ._in_place import Exchange
 from ._loss import LossCheck, is_check_due
+from ._shown_loss import shown_loss
 from ._training import Training
 
 Parameters = dict[str, torch.Tensor]
@@ -44,8 +45,9 @@ class AverageTraining(Training):
         self._has_used_batches = False
         # Whether the workers' batches have ever differed in size, and the backward passes since an epoch.
         self._has_uneven_batch, self._passes_without_batch = False, 0
-        # Whether `no_sync` has left gradients that are not averaged yet.
-        self._has_local_gradients = False
+        # Whether `no_sync` has left gradients that are not averaged yet, and whether it ever has.
+        self._has_local_gradients = self.has_deferred_exchanges = False
+        self._trained_batches = 0
         # The gradient tensors of the last exchange, and the optimizers that have stepped since.
         self._averaged: weakref.WeakValueDictionary[int, torch.Tensor] = weakref.WeakValueDictionary()
         self._stepped: weakref.WeakSet[Optimizer] = weakref.WeakSet(replica.state.optimizers())
@@ -68,10 +70,23 @@ class AverageTraining(Training):
             # So far, all batches had equal weights, which this one will not.
             self._exchange(weight=1)
         if self._has_used_batches:
+            self._trained_batches += not self.scheduler_steps.is_void
             self._advanced, self._has_used_batches = set(), False
         self._advanced.add(loader)
         self._has_uneven_batch |= not batch.is_even
         super().on_batch(loader, batch)
+
+    @property
+    def accumulates(self) -> bool:
+        """Whether the script usually computes gradients on several batches before it steps."""
+        trained = self._trained_batches + self._has_used_batches
+        return trained > 0 and 3 * self.scheduler_steps.stepped_batches <= 2 * trained
+
+    def sit_out(self) -> None:
+        """Takes part in the exchange of a batch that the script has skipped. No worker steps on that."""
+        self.strategy.pace = self.strategy.pace._replace(has_skipped=True)
+        self._exchange(self._weight())
+        self.strategy.pace = self.strategy.pace._replace(has_skipped=False)
 
     def backward(self, run_backward: Callable[[], None], roots: Any, loss: Loss | None) -> None:
         if is_check_due(self.strategy.progress.steps) and self.strategy.launcher.size > 1:
@@ -100,9 +115,10 @@ class AverageTraining(Training):
         self._has_used_batches = True
         if is_local:
             self.strategy.before_step()
-            self._has_local_gradients = True
+            self._has_local_gradients = self.has_deferred_exchanges = True
         else:
-            self._finish(exchange or self._begin(named, self._weight(), reported))
+            shown = shown_loss(roots) if self.scheduler_steps.adapts else None
+            self._finish(exchange or self._begin(named, self._weight(), reported), shown)
         self.steps.on_backward(loss)
 
     @diagnostic()
@@ -115,7 +131,8 @@ class AverageTraining(Training):
     def _check_batches_are_known(self) -> None:
         self._unused.clear()
         self._passes_without_batch = 0 if self.batches else self._passes_without_batch + 1
-        if self._has_uneven_batch and (self._has_read_ahead or self._passes_without_batch > 1):
+        # A script that has only skipped a batch takes no gradient after its loader's end.
+        if self._has_uneven_batch and self._passes_without_batch > (not self._has_read_ahead):
             warn(
                 "prefetching",
                 "the script prefetches or reuses batches, so the workers' last batches of an epoch, which "
@@ -127,6 +144,16 @@ class AverageTraining(Training):
         self.strategy.before_step()
         if closure is not None:
             return lambda: self._run_closure(closure)
+        if not self.scheduler_steps.is_void:
+            self._average_remaining(optimizer)
+        if self.scheduler_steps.is_void:
+            # Optimizers skip a parameter without a gradient.
+            for parameter in _registry.parameters_of(optimizer):
+                parameter.grad = None
+        return None
+
+    def _average_remaining(self, optimizer: Optimizer) -> None:
+        """Averages gradients that `no_sync` has left, or that the script has set by hand."""
         gradients = [p.grad for p in _registry.parameters_of(optimizer) if p.grad is not None]
         is_set_by_hand = optimizer in self._stepped or any(id(g) not in self._averaged for g in gradients)
         is_edited = gradients and all(
@@ -141,7 +168,6 @@ class AverageTraining(Training):
             )
         if self._has_local_gradients or is_set_by_hand:
             self._exchange(1 if self._has_local_gradients else self._weight())
-        return None
 
     def _run_closure(self, closure: Closure) -> Any:
         """Returns the mean loss, on which a line search takes the same decisions on all workers."""
@@ -153,6 +179,8 @@ class AverageTraining(Training):
         return torch.full_like(loss.detach(), mean) if isinstance(loss, torch.Tensor) else mean
 
     def after_step(self, optimizer: Optimizer) -> None:
+        if self.scheduler_steps.is_void:
+            return
         self.steps.on_optimizer_step(optimizer)
         self._stepped.add(optimizer)
         self._count_step(optimizer)
@@ -166,12 +194,13 @@ class AverageTraining(Training):
     def _exchange(self, weight: int) -> None:
         self._finish(self._begin(self.replica.parameters(), weight, self.steps.loss_before_step()))
 
-    def _finish(self, exchange: Exchange) -> None:
+    def _finish(self, exchange: Exchange, loss: torch.Tensor | None = None) -> None:
         optimizers = [o for o in _registry.optimizers() if o in self._stepped]
         tables = {module for module in self.replica.proxy_owners if module.proxy.requires_grad}
         for module in tables:
             module.gradients.follow(module.proxy)
-        fraction = exchange.finish(optimizers)
+        fraction = exchange.finish(optimizers, loss)
+        self.scheduler_steps.is_void = any(pace.has_skipped for pace in self.strategy.paces)
         for module in tables:
             module.gradients.after_averaging(module.proxy, fraction)
         self.strategy.average_statistics(exchange.weight)

@@ -1,5 +1,6 @@
 """Replaces the gradients of PyTorch parameters with their mean over all workers, in place where possible."""
 
+import math
 import struct
 from collections.abc import Sequence
 
@@ -15,8 +16,8 @@ from ._flat import flatten, gradient_of
 
 # What a worker has for a parameter.
 _NONE, _DENSE, _SPARSE = range(3)
-# The worker's weight, which follows those in its note.
-_WEIGHT = struct.Struct("<Q")
+# The worker's weight and its loss, which follow those in its note.
+_WEIGHT_AND_LOSS = struct.Struct("<Qd")
 
 
 class Exchange:
@@ -54,17 +55,19 @@ class Exchange:
         return index in self._in_place.values()
 
     @torch.no_grad()
-    def finish(self, optimizers: Sequence[torch.optim.Optimizer]) -> float:
+    def finish(self, optimizers: Sequence[torch.optim.Optimizer], loss: torch.Tensor | None = None) -> float:
         """Exchanges the other gradients and waits for all means. Returns this worker's part of the weight.
 
-        The optimizers must have the same learning rates on all workers.
+        The optimizers must have the same learning rates on all workers. `loss` is averaged too.
         """
         groups = [group for optimizer in optimizers for group in optimizer.param_groups]
         settings = repr([float(group["lr"]) for group in groups if group.get("lr") is not None]).encode()
         own = bytes(
             _NONE if p.grad is None else _SPARSE if p.grad.is_sparse else _DENSE for p in self.parameters
         )
-        notes = self._strategy.finish_in_place(self._last_pieces(), settings, own + _WEIGHT.pack(self.weight))
+        pieces = self._last_pieces()
+        own += _WEIGHT_AND_LOSS.pack(self.weight, math.nan if loss is None else float(loss))
+        notes = self._strategy.finish_in_place(pieces, settings, own)
         in_place, targets, means = set(self._in_place.values()), [], []
         for index, (parameter, piece) in enumerate(zip(self.parameters, self._pieces, strict=True)):
             kind = max((note[index] for note in notes), default=_NONE)
@@ -77,7 +80,11 @@ class Exchange:
                 targets.append(_writable_gradient(parameter))
                 means.append(_unflatten(piece, parameter))
         upload(targets, means, is_final=True)
-        total: int = sum(_WEIGHT.unpack(note[-_WEIGHT.size :])[0] for note in notes)
+        losses = [_WEIGHT_AND_LOSS.unpack(note[-_WEIGHT_AND_LOSS.size :]) for note in notes]
+        total: int = sum(weight for weight, _ in losses)
+        if loss is not None and total and not any(pace.has_skipped for pace in self._strategy.paces):
+            # Autograd may have saved the old value.
+            loss.data = torch.full_like(loss, sum(weight * value for weight, value in losses) / total)
         return self.weight / total if total else 0
 
     def _begin(self, loss: Loss | None) -> None:

@@ -1,12 +1,11 @@
 """Keeps per-step learning rate schedules in line with the epoch, whose steps vary under `--balance`."""
 
 import dataclasses
-import functools
 import warnings
 import weakref
 from collections import Counter
 from collections.abc import Callable
-from typing import Any, cast
+from typing import Any
 
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
@@ -14,7 +13,8 @@ from torch.optim.lr_scheduler import LRScheduler
 from ..._errors import refused
 from ..._strategies.claims import Claims
 from .. import _registry
-from .._patches import Function, Patch
+from .._patches import Function
+from ._scheduler_steps import follow
 
 
 @dataclasses.dataclass(eq=False)
@@ -123,8 +123,7 @@ class Schedules:
         self._epoch, self._ended, self._rates, self._is_in_epoch = epoch, None, {}, True
         for scheduler in (s for optimizer in self._optimizers() for s in _registry.schedulers_of(optimizer)):
             self._starts[scheduler] = scheduler.last_epoch
-            _observe(cast(Any, type(scheduler)))
-            _owners[scheduler] = self
+            follow(scheduler, self)
 
     def after_step(self, optimizer: Optimizer) -> None:
         """Raises `Refused` if the script relies on a fixed number of steps."""
@@ -219,18 +218,3 @@ class Schedules:
                     self._leads[scheduler] += 1
         finally:
             self._is_stepping = False
-
-
-_owners = weakref.WeakKeyDictionary[LRScheduler, Schedules]()
-
-
-@functools.cache
-def _observe(kind: Any) -> None:
-    """Patches the class, because an attribute of a scheduler would be part of its `state_dict`."""
-
-    def on_step(step: Function, scheduler: LRScheduler, *args: Any, **kwargs: Any) -> Any:
-        if type(scheduler) is kind and scheduler in _owners:
-            return _owners[scheduler].step(step, scheduler, *args, **kwargs)
-        return step(scheduler, *args, **kwargs)
-
-    Patch(kind, "step").install(on_step)

@@ -15,10 +15,12 @@ from .. import _registry
 from .._model._replica import TorchReplica
 from .._privacy import Privacy
 from .._steps import Closure, StepTracker
+from ._between_epochs import BetweenEpochs
 from ._events import TrainingEvents
 from ._inputs import InputCheck
 from ._manual import ManualUpdateCheck
 from ._prefetch import Prefetch
+from ._scheduler_steps import SchedulerSteps
 from ._schedules import Schedules
 
 
@@ -30,8 +32,8 @@ class Training(TrainingEvents):
         self.averages = strategy.averages
         # The current batch of each loader that the script is iterating over.
         self.batches: dict[object, Batch] = {}
-        # The loops that get all of their data because they did not train on their first batch.
-        self.unpartitioned_loops = 0
+        # For each loop that gets all data because it has not trained yet, what partitions it again.
+        self.unpartitioned_loops: list[Callable[[], None]] = []
         self.input_check = InputCheck(strategy, replica.modules)
         self.manual_update_check = ManualUpdateCheck(replica, strategy.averages)
         self.steps = StepTracker(strategy.averages or conventions.counts_rounds_by_steps_alone)
@@ -46,6 +48,10 @@ class Training(TrainingEvents):
         replica.state.has_fixed_steps = self.schedules is None
         if self.schedules is not None:
             strategy.check_schedules = self.schedules.finish
+        self.scheduler_steps = SchedulerSteps(strategy, replica.state.optimizers)
+        # This exists if `adapt` has been called.
+        self.between_epochs: BetweenEpochs | None = None
+        self._has_stepped_on_batch = False
         # The loaders whose latest batch has no gradient yet, and whether the script has loaded past one.
         self._unused: set[object] = set()
         self._has_read_ahead = False
@@ -60,8 +66,24 @@ class Training(TrainingEvents):
     def is_finished(self) -> bool:
         return self.strategy.is_finished
 
+    def adapt(self) -> None:
+        """Hides from a script for one process that its workers have their own batches, as far as possible."""
+        self.between_epochs, self.scheduler_steps.adapts = BetweenEpochs(self.strategy), True
+
+    def before_training(self) -> None:
+        """Called before a backward pass or a step."""
+        if self.unpartitioned_loops and not self.batches:
+            self.unpartitioned_loops[-1]()
+        if self.between_epochs is not None:
+            self.between_epochs.before_training()
+
+    def is_unused(self, loader: object) -> bool:
+        """Whether the script has computed no gradient since this loader's latest batch."""
+        return loader in self._unused
+
     def on_batch(self, loader: object, batch: Batch) -> None:
         """Called before a loader yields a batch."""
+        self.scheduler_steps.is_void = self._has_stepped_on_batch = False
         # PyTorch calls no hook after a step that has raised an exception.
         self.batches[loader], self.nested_steps = batch, 0
         self.steps.on_batch(batch.examples)
@@ -72,6 +94,7 @@ class Training(TrainingEvents):
         """Called when the script has left a loader, or has reached its end."""
         self.batches.pop(loader, None)
         self._unused.discard(loader)
+        self.scheduler_steps.is_void = False
 
     def end_prefetches(self) -> None:
         """Called before the script's next epoch, or the end of its training."""
@@ -116,13 +139,8 @@ class Training(TrainingEvents):
                 hint="pass all models and optimizers, as in join([generator, critic], [optimizer1, "
                 "optimizer2])",
             )
-        is_own = any(id(parameter) in own for parameter in parameters)
-        if is_own and self.unpartitioned_loops and not self.batches:
-            raise refused(
-                "the script trains in a loop that did not call backward() for its first batch, so Windlass "
-                "gave every worker all of its data",
-                hint="call backward() for every batch of the loop, before you load the next",
-            )
+        if is_own := any(id(parameter) in own for parameter in parameters):
+            self.before_training()
         return is_own
 
     def before_step(self, optimizer: Optimizer, closure: Closure | None) -> Closure | None:
@@ -160,6 +178,8 @@ class Training(TrainingEvents):
         self._unused.clear()
         self.input_check.on_step()
         self.replica.state.count_step(optimizer)
+        self.scheduler_steps.stepped_batches += not self._has_stepped_on_batch
+        self._has_stepped_on_batch = True
         if self.schedules is not None:
             self.schedules.after_step(optimizer)
 

@@ -1,8 +1,8 @@
 """Captures and restores a model's optimizers, schedulers and gradient scalers."""
 
-import warnings
 import weakref
 from collections.abc import Sequence
+from fractions import Fraction
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 from ..._errors import if_script_joins, warn
 from ..._runtime._replace import replaced
 from ..._state import _devices
-from .. import _registry, _weight_copies
+from .. import _pace, _registry, _weight_copies
 from .._noise_schedule import NoiseSchedule, scheduler_types
 from .._privacy import wrappers_of
 from .._transfer import download
@@ -55,7 +55,7 @@ class TrainingState:
         """Whether a scheduler steps after every optimizer step, rather than once per epoch."""
         is_declared = any(scheduler is declared for declared in self._schedulers)
         has_kept_up = self._steps > 1 and getattr(scheduler, "last_epoch", None) == self._steps
-        return self.has_fixed_steps and (is_declared or has_kept_up)
+        return self.has_fixed_steps and (is_declared or has_kept_up or scheduler in _pace.paces)
 
     def _objects(self) -> dict[tuple[Any, ...], Any]:
         names = {id(parameter): name for name, parameter in self._replica.parameters().items()}
@@ -90,6 +90,11 @@ class TrainingState:
             "objects": objects,
             "groups": {key: _group_names(optimizer, names) for key, optimizer in optimizers.items()},
             "copies": {key: _weight_copies.keys_of(optimizer) for key, optimizer in optimizers.items()},
+            "paces": {
+                key: _pace.paces[value].as_integer_ratio()
+                for key, value in self._objects().items()
+                if value in _pace.paces
+            },
             "steps": self._steps,
             "extra": _extra_state.capture(self._replica.modules),
             "has_epoch_schedulers": any(
@@ -114,6 +119,7 @@ class TrainingState:
         for key in state["groups"].keys() & objects.keys():
             _add_missing_groups(objects[key], state["groups"][key], parameters)
             _weight_copies.restore_keys(objects[key], state.get("copies", {}).get(key, ()))
+        _restore_paces(objects, state)
         restored = [(objects[key], *saved) for key, saved in state["objects"].items() if key in objects]
         with replaced(self, is_busy=True):
             for value, state_dict, is_in_use, _ in restored:
@@ -134,6 +140,7 @@ class TrainingState:
     def rewind(self, state: dict[str, Any], steps: int) -> None:
         """Restores only the optimizers' moments and the extra state, and advances the schedulers from 0."""
         objects = self._objects()
+        _restore_paces(objects, state)
         for key in state["objects"].keys() & objects.keys():
             value, (state_dict, _, steps_with_optimizer) = objects[key], state["objects"][key]
             if steps_with_optimizer:
@@ -193,9 +200,12 @@ def _add_missing_groups(optimizer: Optimizer, groups: list[list[str]], parameter
         optimizer.add_param_group({"params": [parameters[name] for name in group]})
 
 
+def _restore_paces(objects: dict[Any, Any], state: dict[str, Any]) -> None:
+    paces = state.get("paces", {})
+    _pace.paces.update({objects[key]: Fraction(*paces[key]) for key in paces.keys() & objects.keys()})
+
+
 def _advance(schedulers: list[Any], steps: int) -> None:
-    # PyTorch warns when a scheduler steps before its optimizer.
-    with warnings.catch_warnings(action="ignore", category=UserWarning):
-        for _ in range(steps):
-            for scheduler in schedulers:
-                scheduler.step()
+    for _ in range(steps):
+        for scheduler in schedulers:
+            _pace.advance(scheduler)

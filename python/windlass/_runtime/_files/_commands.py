@@ -1,0 +1,94 @@
+"""Points the commands that a script runs, such as `rm -r out`, at its worker's copies."""
+
+import functools
+import glob
+import os
+import re
+import subprocess
+import sys
+from typing import Any
+
+from .._sources import is_user_file
+from ._calls import Calls
+from ._patching import Function, patch
+from ._view import View
+
+# A word of a shell command, with the operator that redirects output to it.
+_WORD = re.compile(r"""(>\s*["']?)?([^\s"'<>|&;()=`]+)""")
+_FILE_NAME = re.compile(r"[\w.-]+\.[A-Za-z]\w*")
+
+
+def install(calls: Calls) -> None:
+    """Patches `os.system` and `subprocess`."""
+    patch(os, "system", functools.partial(_run, calls, 0, "command"))
+    patch(subprocess.Popen, "__init__", functools.partial(_run, calls, 1, "args"))
+
+
+def _run(calls: Calls, position: int, keyword: str, function: Function, *args: Any, **kwargs: Any) -> Any:
+    if (view := calls.view) is None or not _is_called_by_script():
+        return function(*args, **kwargs)
+    directory = calls.absolute(kwargs.get("cwd") or ".")
+    command = args[position] if len(args) > position else kwargs.pop(keyword)
+    with calls.inside():
+        view.turn.wait_unless_old(None)
+        rewriter = _Rewriter(view, os.path.normpath(directory or "/"))
+        if isinstance(command, str):
+            command = _WORD.sub(lambda it: (it[1] or "") + rewriter.word(it[2], bool(it[1])), command)
+        elif isinstance(command, list | tuple):
+            command = [rewriter.argument(os.fsdecode(word)) for word in command]
+        if kwargs.get("cwd") is not None and not os.path.isdir(rewriter.directory):
+            kwargs["cwd"] = view.take_tree(view.find(rewriter.directory, follows=True), fills=True)
+    return function(*args[:position], command, *args[position + 1 :], **kwargs)
+
+
+def _is_called_by_script() -> bool:
+    frame = sys._getframe()
+    while frame.f_back is not None and (
+        frame.f_globals.get("__package__") == __package__
+        or frame.f_globals["__name__"] in ("os", "subprocess")
+    ):
+        frame = frame.f_back
+    return is_user_file(frame.f_code.co_filename)
+
+
+class _Rewriter:
+    """Replaces the words of one command that name results of the script."""
+
+    def __init__(self, view: View, directory: str) -> None:
+        self._view, self.directory = view, directory
+        # Whether an earlier word was replaced, so that a new name is likely to be the command's output.
+        self._has_input = False
+
+    def argument(self, text: str) -> str:
+        """Like `word`, for an argument that may have the form `--name=value`."""
+        name, equals, value = text.partition("=") if text.startswith("-") else ("", "", text)
+        return name + equals + self.word(value, False)
+
+    def word(self, text: str, is_output: bool) -> str:
+        """Returns the path of the copy if the word names one, and otherwise the word."""
+        path = os.path.normpath(os.path.join(self.directory, text))
+        if (
+            not text
+            or text.startswith(("-", "$", "~"))
+            or f"{self.directory}/".startswith(f"{path.rstrip('/')}/")
+        ):
+            return text
+        try:
+            copy = self._copy_of(path, is_output or self._has_input and bool(_FILE_NAME.fullmatch(text)))
+        except (OSError, ValueError):
+            return text
+        self._has_input |= copy is not None
+        return text if copy is None else copy + "/" * text.endswith("/")
+
+    def _copy_of(self, path: str, is_output: bool) -> str | None:
+        view = self._view
+        parent, entry = view.find(os.path.dirname(path), follows=True), view.find(path, follows=False)
+        entries = [entry]
+        if glob.has_magic(name := os.path.basename(path)):
+            names = glob.fnmatch.filter(view.names(parent), name)  # type: ignore[attr-defined]
+            entries += (view.find(f"{parent.path}/{name}", follows=False) for name in names)
+        is_in_results = entry.status is None and parent.path != self.directory and view.is_changed(parent)
+        is_changed = any(view.is_changed(e) or e.status and view.turn.is_new(e.status) for e in entries)
+        if entry.is_shared or not (is_changed or is_in_results or is_output and entry.status is None):
+            return None
+        return [view.take_tree(each, fills=True) for each in entries][0]

@@ -1,0 +1,258 @@
+"""An unedited script splits its data, follows its schedule, skips batches and stops as one process does."""
+
+import numpy as np
+import pytest
+from test_unedited import launch, results, write
+from workspace import requires
+
+pytestmark = [pytest.mark.ci, requires("torch")]
+slow = pytest.mark.slow
+MODES = ["sync", "async", "fedavg"]
+
+
+def on_workers(workspace, source, mode="sync", workers=2):
+    """Returns the results of each worker, in a run that has shown no warning."""
+    done = launch(workspace, source, f"--workers {workers} --mode {mode}")
+    assert "warning" not in done.stderr
+    return [results(workspace.log(worker)) for worker in range(workers)]
+
+
+def alone(workspace, source, batch=8):
+    return results(workspace.run(*write(workspace, source), env={"BATCH": str(batch)}).stdout)
+
+
+SPLITS = """
+import random, numpy as np
+kept, seeded = np.random.default_rng(), torch.Generator().manual_seed(1)
+for fold in range(2):
+    orders = [np.random.default_rng(), np.random.RandomState(), kept, np.random]
+    orders = [order.permutation(100).tolist() for order in orders] + [random.Random().sample(range(100), 100)]
+    orders += [random_split(data, [50, 50], it)[0].indices for it in (seeded, torch.default_generator)]
+    model = torch.nn.Sequential(torch.nn.Dropout(), torch.nn.Linear(4, 1))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
+    loader, draws = DataLoader(Subset(data, orders[-1]), 8, shuffle=True, generator=seeded), []
+    for epoch in range(2):
+        for batch in loader:
+            step(*batch)
+        for batch in loader:
+            step(*batch)
+            draws += [kept.random(), random.random(), float(torch.rand(()))]
+    next(iter(loader))
+    result([orders, draws])
+"""
+
+
+@pytest.mark.parametrize("mode", ["sync", "async", pytest.param("fedavg", marks=slow)])
+def test_the_workers_split_alike_for_each_model_and_draw_their_own_numbers_for_its_steps(workspace, mode):
+    first, second = on_workers(workspace, SPLITS, mode)
+    assert [orders for orders, _ in first] == [orders for orders, _ in second]
+    assert len({tuple(order) for orders, _ in first for order in orders}) == 2 * 7
+    assert not {draw for _, draws in first for draw in draws} & {d for _, draws in second for d in draws}
+
+
+def test_the_generators_of_a_site_do_not_follow_from_the_seed(study):
+    source = """
+    import numpy as np, windlass
+    result(np.random.default_rng().random())
+    for epoch in windlass.epochs(1):
+        for batch in loader:
+            step(*batch)
+    """
+    python, script = write(study.workspace, source)
+    command = [python, "-m", "windlass", script]
+    study.serve(f"{study.describe(*command)} --sites 2 --rounds 1")
+    study.invite("oslo", "lund")
+    sites = [study.join(name, "--", *command) for name in ("oslo", "lund")]
+    assert len({value for site in sites for value in results(site.finish().stdout)}) == 2
+
+
+SCHEDULES = """
+from torch.optim.lr_scheduler import *
+loader = DataLoader(data, 4, shuffle=True)
+total = 4 * -(-len(data) // 4 // {accumulation})
+optimizers = [torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.1) for _ in range(6)]
+warm = [LinearLR(optimizers[3], total_iters=5), CosineAnnealingLR(optimizers[3], total - 5)]
+schedulers = [
+    MultiStepLR(optimizers[0], [total // 2, total * 3 // 4]),
+    OneCycleLR(optimizers[1], 0.01, total),
+    LambdaLR(optimizers[2], lambda step: 1 - step / total),
+    SequentialLR(optimizers[3], warm, [5]),
+    ExponentialLR(optimizers[4], 0.97),
+]
+by_epoch = StepLR(optimizers[5], 2)
+for epoch in range(4):
+    for index, (inputs, targets) in enumerate(loader):
+        torch.nn.functional.mse_loss(model(inputs), targets).backward()
+        if (index + 1) % {accumulation} == 0 or index + 1 == len(loader):
+            optimizers[0].step()
+            model.zero_grad()
+            for scheduler in schedulers:
+                scheduler.step()
+        if index == 2:
+            by_epoch.step()
+    result([optimizer.param_groups[0]["lr"] for optimizer in optimizers])
+"""
+
+
+@pytest.mark.parametrize("mode", ["sync", "async", pytest.param("fedavg", marks=slow)])
+def test_schedules_have_the_learning_rates_of_one_process_after_each_epoch(workspace, mode):
+    source = SCHEDULES.format(accumulation=1)
+    expected = alone(workspace, source)
+    for found in on_workers(workspace, source, mode, workers=3):
+        np.testing.assert_allclose(found, expected, atol=1e-12)
+
+
+def test_schedules_do_not_overshoot_when_accumulation_rounds_the_steps_up(workspace):
+    source = SCHEDULES.format(accumulation=4)
+    found, expected = on_workers(workspace, source)[0][-1], alone(workspace, source)[-1]
+    np.testing.assert_allclose(found[:3], expected[:3], atol=1e-12)
+
+
+@pytest.mark.parametrize(
+    "loop",
+    [
+        "for epoch in range(99):\n    for batch in loader:\n        if scheduler.last_epoch == 50: break\n",
+        "endless = (b for _ in x for b in loader)\nif True:\n    for _, batch in zip(range(50), endless):\n",
+    ],
+    ids=["break", "generator"],
+)
+def test_the_schedule_of_a_script_that_counts_its_steps_is_left_alone(workspace, loop):
+    source = "loader = DataLoader(data, 4, shuffle=True)\n"
+    source += "scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / 50)\n" + loop
+    source += "        step(*batch)\n        scheduler.step()\n        result(scheduler.last_epoch)\n"
+    assert on_workers(workspace, source)[0] == list(range(1, 51))
+
+
+def test_a_corrected_schedule_survives_a_restart(workspace):
+    source = """
+    import windlass
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.97)
+    for epoch in windlass.epochs(4):
+        for index, batch in enumerate(DataLoader(data, 4, shuffle=True)):
+            step(torch.nn.functional.dropout(batch[0]), batch[1])
+            scheduler.step()
+            if (epoch, index) == (2, 5) and sys.argv[1:] and os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
+                os.kill(os.getpid(), 9)
+    result([scheduler.last_epoch, model.weight.tolist()])
+    """
+    flags = "--workers 2 --checkpoint-every 4steps"
+    killed = launch(workspace, source, flags, "kill")
+    assert "restarting" in killed.stderr and results(killed.stdout)[0][0] == 100
+    assert results(killed.stdout) == results(launch(workspace, source, flags, run="whole").stdout)
+
+
+DECISIONS = """
+scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, patience=0, threshold=0.02)
+scaler, best = torch.amp.GradScaler("cpu", init_scale=4, enabled={is_scaled}), float("inf")
+for epoch in range(20):
+    before, after = [], []
+    for inputs, targets in loader:
+        optimizer.zero_grad()
+        loss = torch.nn.functional.mse_loss(model(inputs), targets)
+        before.append(loss.item())
+        scaler.scale(loss).backward()
+        scaler.step(optimizer)
+        scaler.update()
+        after.append(loss.item())
+    scheduler.step(sum({decisive}) / len(loader))
+    result([optimizer.param_groups[0]["lr"], after])
+    if {stops} and best - sum(after) < 1e-3:
+        break
+    best = sum(after)
+"""
+
+
+@pytest.mark.parametrize("is_scaled", [False, True])
+def test_in_sync_the_loss_and_the_decisions_on_it_are_those_of_the_joined_batches(workspace, is_scaled):
+    source = DECISIONS.format(is_scaled=is_scaled, decisive="after", stops=True)
+    expected = [[lr, *losses] for lr, losses in alone(workspace, source, batch=24)]
+    assert expected[-1][0] < 0.01 and len(expected) < 20
+    for found in on_workers(workspace, source, workers=3):
+        np.testing.assert_allclose([[lr, *losses] for lr, losses in found], expected, rtol=1e-4)
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_the_workers_lower_their_learning_rates_together_on_their_own_losses(workspace, mode):
+    found = on_workers(workspace, DECISIONS.format(is_scaled=False, decisive="before", stops=False), mode)
+    first, second = ([lr for lr, _ in epochs] for epochs in found)
+    assert first == second and first[-1] < 0.01
+
+
+@pytest.mark.parametrize("mode", MODES[1:])
+def test_the_workers_may_stop_after_different_epochs(workspace, mode):
+    found = on_workers(workspace, DECISIONS.format(is_scaled=False, decisive="after", stops=True), mode)
+    assert all(1 < len(epochs) < 20 for epochs in found)
+
+
+# Each example has its own weight, which only a step on that example changes.
+SKIPPING = """
+model = torch.nn.Sequential(torch.nn.Linear(25, 1, bias=False))
+torch.nn.init.zeros_(model[0].weight)
+optimizer = torch.optim.SGD(model.parameters(), lr=1)
+rows = torch.eye(25)
+rows[{bad}, 0] = float("nan")
+class Stream(IterableDataset):
+    def __iter__(self): return iter(rows)
+loader = DataLoader({data}, 2)
+scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.99)
+for epoch in range(2):
+    for index, inputs in enumerate(loader):
+        loss = -model(inputs).mean()
+        if {condition}:
+            continue
+        loss.backward()
+        if (index + 1) % {accumulation} == 0 or index + 1 == 5:
+            optimizer.step()
+            optimizer.zero_grad()
+            scheduler.step()
+result(model[0].weight[0].tolist())
+"""
+
+
+def trained_rows(workspace, mode, bad=(), condition="not loss.isfinite()", data="rows", accumulation=1):
+    source = SKIPPING.format(bad=list(bad), condition=condition, data=data, accumulation=accumulation)
+    found = on_workers(workspace, source, mode, workers=3)
+    assert found[0] == found[1] == found[2] and np.isfinite(found[0]).all()
+    return set(np.flatnonzero(found[0][0]))
+
+
+@pytest.mark.parametrize("bad", [[0], [3], [8, 14, 20], [22], [24], [2, 10, 12]], ids=str)
+def test_sync_trains_on_every_batch_that_has_no_nan(workspace, bad):
+    assert trained_rows(workspace, "sync", bad) == {
+        row for row in range(25) if row // 2 not in np.array(bad) // 2
+    }
+
+
+@pytest.mark.parametrize(
+    ("condition", "rows"),
+    [("len(inputs) < 2", range(24)), ("index == 2", [*range(12), *range(18, 25)]), ("index > 2", range(18))],
+)
+def test_sync_may_skip_batches_by_their_size_or_number(workspace, condition, rows):
+    assert trained_rows(workspace, "sync", condition=condition) == set(rows)
+
+
+@pytest.mark.parametrize(("data", "accumulation"), [("rows", 2), ("Stream()", 1)])
+@pytest.mark.parametrize("bad", [8, pytest.param(14, marks=slow)])
+def test_accumulation_and_streams_lose_at_most_the_step_of_a_skipped_batch(
+    workspace, data, accumulation, bad
+):
+    found = trained_rows(workspace, "sync", [bad], data=data, accumulation=accumulation)
+    assert bad not in found and found >= set(range(25)) - set(range(bad - 2, bad + 4))
+
+
+@pytest.mark.parametrize("mode", [*MODES[1:], pytest.param("async --balance", marks=slow)])
+def test_other_modes_may_skip_the_first_batch(workspace, mode):
+    assert trained_rows(workspace, mode, [13], "not loss.isfinite() or (epoch, index) == (1, 0)") >= {1, 24}
+    assert not workspace.model()["0.weight"][0, 13]
+
+
+def test_a_step_of_only_fillers_leaves_the_statistics_alone(workspace):
+    source = """
+    model = torch.nn.Sequential(torch.nn.BatchNorm1d(4), model)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
+    for inputs, targets in DataLoader(TensorDataset(x + 5, y), 8):
+        if len(inputs) == 8:
+            step(inputs, targets)
+    """
+    on_workers(workspace, source)
+    assert (workspace.model()["0.running_mean"] > 2).all()
