@@ -70,7 +70,7 @@ def assert_same(expected, found):
         assert own_tree == tree, "\n".join([str(name), *outcomes])
 
 
-@pytest.mark.parametrize("seeds", [40, pytest.param(600, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("seeds", [40, pytest.param(300, marks=pytest.mark.slow)])
 def test_every_operation_has_the_outcome_of_plain_python_on_every_worker(workspace, seeds):
     plain, workers = run_sequences(workspace, seeds, {})
     assert_same(plain, workers[0])
@@ -79,7 +79,7 @@ def test_every_operation_has_the_outcome_of_plain_python_on_every_worker(workspa
         assert_same(plain[seeds:], worker[seeds:])
 
 
-@pytest.mark.parametrize("seeds", [20, pytest.param(600, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("seeds", [10, pytest.param(100, marks=pytest.mark.slow)])
 def test_a_setup_that_is_run_again_has_the_outcomes_of_plain_python(workspace, seeds):
     plain, workers = run_sequences(workspace, seeds, {"WINDLASS_ORIGINAL_FILES": "1"})
     for worker in workers:

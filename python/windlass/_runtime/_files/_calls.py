@@ -17,7 +17,7 @@ from typing import Any
 from ._entries import Entries, ViewEntry
 from ._patching import Function, patch, rebind_standard_library
 from ._paths import Access, Files, SharedPaths
-from ._view import Entry, View
+from ._view import Entry, Unreachable, View
 
 # The functions of `os` whose first argument is a path, and whether they follow a final link by default.
 _FUNCTIONS = {
@@ -216,10 +216,13 @@ class Calls:
         if (view := self.view) is None or path is None or ".." not in path and path in self._shared:
             return None
         with _naming(given), self.inside():
-            if not (entry := view.find(path, follows=True, waits=True)).is_directory:
+            try:
+                if (entry := view.find(path, follows=True, waits=True)).is_directory:
+                    return view, entry
                 code = errno.ENOENT if entry.status is None else errno.ENOTDIR
-                raise OSError(code, os.strerror(code))
-        return view, entry
+            except Unreachable as error:
+                code = error.errno
+            raise OSError(code, os.strerror(code))
 
     def _list(self, function: Function, path: Any = None) -> list[Any]:
         if (found := self._directory_entry(path)) is None:

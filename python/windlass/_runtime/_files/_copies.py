@@ -1,6 +1,7 @@
 """Stores what a worker has written instead of the real files, in bounded space."""
 
 import contextlib
+import errno
 import os
 import shutil
 import stat
@@ -33,9 +34,15 @@ class Copies:
         self._origins = directory / "origins"
         self._origins.mkdir(parents=True)
         (directory / "tree").mkdir()
+        (directory / str(errno.ENOTDIR)).touch()
+        (directory / str(errno.ELOOP)).symlink_to(str(errno.ELOOP))
         self.root = os.path.realpath(directory / "tree")
         self._snapshot, self._workers = snapshot, workers
         self._next_search = 0.0
+
+    def failing_with(self, code: int) -> str:
+        """Returns a path on which any call fails with ENOENT, ENOTDIR or ELOOP."""
+        return str(self._origins.with_name(str(code)) / "entry")
 
     def add_placeholder(self, path: str, like: os.stat_result, origin: str) -> None:
         """Replaces a copy with a placeholder for the snapshot's file `origin`."""

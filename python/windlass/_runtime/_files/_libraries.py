@@ -79,11 +79,7 @@ def _call(calls: Calls, native: _Native, function: Function, *args: Any, **kwarg
         return function(*args, **kwargs)
     mode = str(args[position + 1] if len(args) > position + 1 else kwargs.get("mode", "r"))
     access = native.access or next((_MODES[letter] for letter in mode if letter in _MODES), Access.READ)
-    try:
-        location = calls.locate(path, access)
-    except OSError:
-        # Each library has its own error for a missing directory.
-        return function(*args, **kwargs)
+    location = calls.locate(path, access)
     if location == path or os.path.isdir(path):
         return function(*args, **kwargs)
     if len(args) > position:

@@ -22,6 +22,15 @@ _LINKS_MAX = 40
 _WAITING = (Access.LOOK, Access.READ, Access.EDIT, Access.TOUCH, Access.REMOVE)
 
 
+class Unreachable(OSError):
+    """A path does not lead to a directory in which its last name could be."""
+
+    errno: int
+
+    def __init__(self, code: int) -> None:
+        super().__init__(code, os.strerror(code))
+
+
 class Entry(NamedTuple):
     """A name in the view, which need not exist."""
 
@@ -56,6 +65,7 @@ class View:
         self.snapshot, self.turn, self._copies, self._shared = snapshot, turn, copies, shared
         self._root = Entry("", "/", os.lstat("/"), has_real_directory=True)
         self._taken: set[str] = set()
+        self._directories: dict[str, Entry] = {}
         self._process = os.getpid()
 
     def locate(self, path: str, access: Access, follows: bool) -> str:
@@ -63,10 +73,11 @@ class View:
             if self.turn.may_wait and self._shared.is_cache(path):
                 self.turn.wait_unless_old(status_of(path))
             return path
-        name = path.rpartition("/")[2]
-        # The system has rules for such endings.
-        ending = {"": "/", ".": "/.", "..": "/."}.get(name, "")
-        entry = self.find(path, follows or not name and not access.changes, waits=access in _WAITING)
+        ending = _ending(path)
+        try:
+            entry = self.find(path, follows or ending == "/" and not access.changes, access in _WAITING)
+        except Unreachable as error:
+            return self._copies.failing_with(error.errno)
         if self._is_real(entry, access):
             return entry.path + ending
         if access.changes:
@@ -78,20 +89,23 @@ class View:
         return entry.location + ending
 
     def locate_move(self, source: str, target: str) -> tuple[str, str]:
-        entries = self.find(source, False, waits=True), self.find(target, False)
+        try:
+            entries = self.find(source, False, waits=True), self.find(target, False)
+        except Unreachable as error:
+            return self._copies.failing_with(error.errno), self._copies.failing_with(error.errno)
         first = entries[0]
         is_real = first.is_shared or self._is_in_loader(first) or self.turn.has_prepared(first.path)
         if is_real and self._is_real(entries[1], Access.OVERWRITE):
             return entries[0].path, entries[1].path
         old, new = (e.path if e.is_shared else self.take_tree(e, fills=entries[1].is_shared) for e in entries)
-        return old + "/" * source.endswith("/"), new + "/" * target.endswith("/")
+        return old + _ending(source), new + _ending(target)
 
     def find(self, path: str, follows: bool, waits: bool = False) -> Entry:
         """Resolves a path. With `waits`, this first waits for a setup that may be creating the entry."""
         if waits and self.turn.may_wait:
             try:
                 entry = self._resolve(path, follows)
-            except FileNotFoundError:
+            except Unreachable:
                 self.turn.wait_unless_old(None)
             else:
                 if entry.path not in self._taken:
@@ -103,21 +117,34 @@ class View:
         while pending:
             name, parent = pending.pop(), above[-1]
             if not parent.is_directory:
-                raise _error(errno.ENOENT if parent.status is None else errno.ENOTDIR)
+                raise Unreachable(errno.ENOENT if parent.status is None else errno.ENOTDIR)
             if name == ".." and len(above) > 1:
                 above.pop()
             if name in (".", ".."):
                 continue
-            entry = self._child(parent, name)
+            entry = self._on_the_way(parent, name) if pending else self._child(parent, name)
             if not (entry.is_link and (pending or follows)):
                 above.append(entry)
             elif (links := links + 1) > _LINKS_MAX:
-                raise _error(errno.ELOOP)
+                raise Unreachable(errno.ELOOP)
             else:
                 target = self._link_target(parent, name, entry)
                 del above[1 if target.startswith("/") else len(above) :]
                 pending += _names(target)
         return above[-1]
+
+    def _on_the_way(self, parent: Entry, name: str) -> Entry:
+        """Like `_child`. A dataset's files have the same few directories, which are looked up only once."""
+        path = f"{parent.path}/{name}"
+        entry = self._directories.get(path)
+        is_unchanged = (
+            parent.has_real_directory and path not in self._taken and path not in self.snapshot.records
+        )
+        if entry is None or not is_unchanged:
+            entry = self._child(parent, name)
+            if entry.has_real_directory and entry.location == path:
+                self._directories[path] = entry
+        return entry
 
     def _link_target(self, parent: Entry, name: str, entry: Entry) -> str:
         target = None
@@ -182,9 +209,11 @@ class View:
             # The first worker has made the same call, so the entry is only in the way because of that.
             is_current = entry.location == entry.path and not self.snapshot.is_original
             is_from_setup = is_current and self.turn.is_in_setup and self.turn.is_new(entry.status)
-            if not is_from_setup or os.path.lexists(self._copies.root + entry.path):
-                raise _error(errno.EEXIST)
-            entry = entry._replace(status=None)
+            if is_from_setup:
+                entry = entry._replace(status=None)
+            elif entry.is_directory:
+                # `makedirs` on a dataset's directory leaves that as it is.
+                return os.makedirs(self._copies.root + entry.path, exist_ok=True)
         if access is Access.REMOVE and entry.is_directory:
             # One entry is enough for the system to refuse.
             for name in self.names(entry)[:1]:
@@ -259,5 +288,6 @@ def _names(path: str) -> list[str]:
     return [name for name in reversed(path.split("/")) if name]
 
 
-def _error(code: int) -> OSError:
-    return OSError(code, os.strerror(code))
+def _ending(path: str) -> str:
+    """Returns the part of a path that resolving drops, and that the system has its own rules for."""
+    return {"": "/", ".": "/.", "..": "/."}.get(path.rpartition("/")[2], "")
