@@ -3,24 +3,18 @@
 import os
 import sys
 from collections.abc import Callable, Iterator
-from typing import Any
 
 from ._sources import is_user_file
 
 _RANK_VARIABLES, _SIZE_VARIABLE = ("RANK", "LOCAL_RANK"), "WORLD_SIZE"
-_VARIABLES = frozenset([*_RANK_VARIABLES, _SIZE_VARIABLE])
+# Iterating over the environment yields these new strings, so that a script which copies or logs all of it can
+# be told from one that asks for a name.
+_LISTED = {name: name.encode().decode() for name in (*_RANK_VARIABLES, _SIZE_VARIABLE)}
 # `os.getenv`, the methods of a mapping and `windlass.size` ask for their caller.
 _GO_BETWEENS = ("os", "collections.abc", "_collections_abc", "windlass._runtime._launcher")
 
 knows_rank = knows_size = False
 _on_rank: Callable[[], None] | None = None
-
-
-class _Listed(str):
-    """A name from iterating over the environment. A script that copies or logs all of it has not asked."""
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return str, (str(self),)
 
 
 def watch(on_rank: Callable[[], None]) -> None:
@@ -30,12 +24,12 @@ def watch(on_rank: Callable[[], None]) -> None:
 
     class Environment(type(os.environ)):  # type: ignore[misc]
         def __getitem__(self, name: str) -> str:
-            if type(name) is str and name in _VARIABLES:
+            if _LISTED.get(name, name) is not name:
                 on_read(name)
             return str(super().__getitem__(name))
 
         def __iter__(self) -> Iterator[str]:
-            return (_Listed(name) if name in _VARIABLES else name for name in super().__iter__())
+            return (_LISTED.get(name, name) for name in super().__iter__())
 
     os.environ.__class__ = Environment
 

@@ -30,7 +30,7 @@ def _run(calls: Calls, position: int, keyword: str, function: Function, *args: A
     directory = calls.absolute(kwargs.get("cwd") or ".")
     command = args[position] if len(args) > position else kwargs.pop(keyword)
     with calls.inside():
-        view.turn.wait_unless_old(None)
+        view.turn.wait()
         rewriter = _Rewriter(view, os.path.normpath(directory or "/"))
         if isinstance(command, str):
             command = _WORD.sub(lambda it: (it[1] or "") + rewriter.word(it[2], bool(it[1])), command)

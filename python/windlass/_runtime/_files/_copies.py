@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 
 from ._journal import Snapshot
-from ._paths import write_placeholder
+from ._paths import status_of, write_placeholder
 
 # Beyond this total, the oldest copies make way for the files of rank 0 with the same names.
 _BYTES_MAX = 1 << 30
@@ -111,8 +111,8 @@ class Copies:
 
     def _differs(self, path: str, status: os.stat_result) -> bool:
         """Whether rank 0 has not written a file of this name and size."""
-        is_written = path in self._snapshot.records and os.path.isfile(path)
-        return not is_written or os.path.getsize(path) != status.st_size
+        is_written = path in self._snapshot.records or path in self._snapshot.before_setup
+        return not is_written or (real := status_of(path)) is None or real.st_size != status.st_size
 
 
 def _open_inodes() -> set[int]:

@@ -10,6 +10,7 @@ from typing import Protocol
 
 # Libraries keep what all processes share in the directories that such variables name.
 _CACHE_VARIABLE = re.compile(r".*_CACHE(_DIR|_HOME)?|(HF|TORCH|KERAS)_HOME")
+_SYSTEM = ("/dev", "/proc", "/sys", "/etc", "/lib", "/usr/lib", "/usr/lib64", "/usr/share", "/usr/local/cuda")
 # Libraries create these themselves, and use them from other processes.
 _LIBRARY_NAME = re.compile(r"__pycache__|wandb|torchinductor_.*")
 _NETWORK_FILE_SYSTEM = re.compile(r"nfs.*|cifs|smb.*|lustre|gpfs|beegfs|ceph|wekafs|panfs|9p|virtiofs|fuse.*")
@@ -64,7 +65,8 @@ class SharedPaths:
     def __init__(self, run: Path, scratch: Path) -> None:
         work, home = f"{os.getcwd()}/", os.path.expanduser("~")
         caches = [path for name, path in os.environ.items() if _CACHE_VARIABLE.fullmatch(name) and path]
-        system = ["/dev", "/proc", "/sys", "/etc", sys.prefix, sys.base_prefix, site.USER_SITE or sys.prefix]
+        programs = [path for path in os.get_exec_path() if path.endswith("bin")]
+        system = [*_SYSTEM, *programs, sys.prefix, sys.base_prefix, site.USER_SITE or sys.prefix]
         hidden = {f"{home}/.", f"{os.path.realpath(home)}/."}
         self._caches = tuple(p for p in {*_prefixes(*caches), *hidden} if not work.startswith(p))
         others = [p for p in _prefixes(*system) if not work.startswith(p)]

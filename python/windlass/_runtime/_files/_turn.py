@@ -18,8 +18,10 @@ from ._journal import Recorder, Snapshot
 from ._paths import Access, is_on_network
 
 _POLL_SECONDS = 0.01
-# A first worker begins its journal before the script's first line. One with another run directory never does.
-_JOURNAL_SECONDS = 30
+# Under `windlass join`, the first worker may have another run directory, and its journal then never appears.
+_JOURNAL_SECONDS = 5
+# A script that has imported one of these is about to open a process group, in which it waits anyway.
+_TRAINERS = ("lightning", "pytorch_lightning", "transformers.trainer")
 
 
 class Turn:
@@ -36,8 +38,8 @@ class Turn:
 
     def end(self) -> None:
         """Called when the script's setup is over. The snapshot changes until the first worker's is too."""
-        self.wait_unless_old(None)
-        self.is_in_setup = self.may_wait = False
+        self.wait()
+        self.is_in_setup = False
 
     @contextlib.contextmanager
     def without_waiting(self) -> Iterator[None]:
@@ -55,18 +57,24 @@ class Turn:
     def wait_unless_old(self, status: os.stat_result | None) -> None:
         """Waits for the first worker's setup, unless this entry was there before it."""
         self._snapshot.refresh()
-        if not self.may_wait or status is not None and not self.is_new(status) or _is_importing_library():
-            return
-        while not self._is_ready():
-            time.sleep(_POLL_SECONDS)
-        self.may_wait, self.has_waited = False, True
+        may_be_prepared = sys.modules.keys().isdisjoint(_TRAINERS) if status is None else self.is_new(status)
+        if may_be_prepared and not _is_importing_library():
+            self.wait()
+
+    def wait(self) -> None:
+        """Waits for the first worker's setup."""
+        if self.may_wait:
+            while not self._is_ready():
+                time.sleep(_POLL_SECONDS)
+            self.may_wait, self.has_waited = False, True
 
     def _is_ready(self) -> bool:
         self._snapshot.discover()
         self._snapshot.refresh()
         journals = self._snapshot.journals
         is_missing = self._recorder is None and socket.gethostname() not in (it.node for it in journals)
-        is_expected = is_missing and time.time() < self._started + _JOURNAL_SECONDS
+        is_late = self._hello.journal_directory is not None and time.time() > self._started + _JOURNAL_SECONDS
+        is_expected = is_missing and not is_late
         return not is_expected and all(journal.is_ready for journal in journals)
 
     def prepares_node(self, path: str, access: Access, is_free: bool) -> bool:
