@@ -66,6 +66,11 @@ def test_the_generators_of_a_site_do_not_follow_from_the_seed(study):
     assert len({value for site in sites for value in results(site.finish().stdout)}) == 2
 
 
+def test_the_length_of_a_loader_is_the_same_from_the_first_step_on(workspace):
+    source = "for batch in loader:\n    step(*batch)\n    result(len(loader))"
+    assert on_workers(workspace, source) == [[7] * 7] * 2
+
+
 SCHEDULES = """
 from torch.optim.lr_scheduler import *
 loader = DataLoader(data, 4, shuffle=True)

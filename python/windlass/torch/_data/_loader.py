@@ -66,6 +66,8 @@ class PartitionedLoader:
         self._examples = _agreement.describe_examples(self._common, is_reshuffled) if is_compared else None
         # Whether the script may also use this loader for loops that do not train, and whether it has trained.
         self.is_guessed = self.has_trained = False
+        # The position in the latest epoch.
+        self.cursor: Cursor | None = None
         # Whether iterating over the original loader leads to this one, under `python -m windlass`.
         self.is_automatic = False
         self._latest: weakref.ref[_Iterator] | None = None
@@ -82,6 +84,11 @@ class PartitionedLoader:
         if name == "original":
             raise AttributeError(name)
         return getattr(self.original, name)
+
+    @property
+    def is_for_training(self) -> bool:
+        """Like `has_trained`, but already true after the first gradient."""
+        return self.has_trained or self.cursor is not None and self.cursor.has_trained
 
     def total_examples(self) -> int:
         """Returns the examples in one epoch of all workers, or 0 if that is unknown."""
@@ -167,6 +174,7 @@ class PartitionedLoader:
 
     def open_epoch(self, training: Training, cursor: Cursor) -> Epoch:
         """Returns the source of this worker's batches."""
+        self.cursor = cursor
         if isinstance(training, AverageTraining):
             training.check_structure(training.replica.parameters())
         if training.privacy is not None and self.is_poisson:

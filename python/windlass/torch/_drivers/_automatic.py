@@ -101,7 +101,7 @@ class Automatic(Joined):
         partitioned, training = vars(loader).get(_ATTRIBUTE), self.training
         is_before_steps = training is None or not training.step_count or self._new_optimizers()
         shuffles = _sampling.shuffles(loader) if is_island() else _looks_like_training(loader)
-        if not (partitioned is not None and partitioned.has_trained or shuffles and is_before_steps):
+        if not (partitioned is not None and partitioned.is_for_training or shuffles and is_before_steps):
             return None
         settings = worker_settings()
         will_average = settings["averaging_obstacle"] is None and settings["share"] in (None, "average")
