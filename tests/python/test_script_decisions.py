@@ -50,6 +50,13 @@ def test_the_workers_split_alike_for_each_model_and_draw_their_own_numbers_for_i
     assert not {draw for _, draws in first for draw in draws} & {d for _, draws in second for d in draws}
 
 
+@pytest.mark.fresh_interpreter
+def test_generators_agree_if_pytorch_is_imported_after_windlass(workspace):
+    source = "import random, numpy\nresult([random.Random().random(), numpy.random.default_rng().random()])\n"
+    first, second = on_workers(workspace, source + "for batch in loader: step(*batch)")
+    assert first == second
+
+
 def test_the_generators_of_a_site_do_not_follow_from_the_seed(study):
     source = """
     import numpy as np, windlass
@@ -126,6 +133,34 @@ def test_the_schedule_of_a_script_that_counts_its_steps_is_left_alone(workspace,
     source += "scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / 50)\n" + loop
     source += "        step(*batch)\n        scheduler.step()\n        result(scheduler.last_epoch)\n"
     assert on_workers(workspace, source)[0] == list(range(1, 51))
+
+
+FOLDS = """
+for fold in range(2):
+    model = torch.nn.Linear(4, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
+    loader = DataLoader(data, 4, shuffle=True)
+    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 10)
+    is_dry_run = False
+    for epoch in range(2):
+        for batch in loader:
+            step(*batch)
+            scheduler.step()
+            if {condition}:
+                break
+        print(len(loader))
+    result(scheduler.last_epoch)
+"""
+
+
+@pytest.mark.parametrize("condition", ["is_dry_run", "not model.weight.isfinite().all()"])
+def test_each_model_s_schedule_is_corrected_despite_a_logged_length_and_an_idle_break(workspace, condition):
+    assert on_workers(workspace, FOLDS.format(condition=condition)) == [[50, 50]] * 2
+
+
+def test_a_schedule_that_was_left_alone_for_nothing_is_reported(workspace):
+    done = launch(workspace, FOLDS.format(condition="scheduler.last_epoch > 999"))
+    assert results(done.stdout) == [26, 26] and "26 steps, where one process would take 50" in done.stderr
 
 
 def test_a_corrected_schedule_survives_a_restart(workspace):

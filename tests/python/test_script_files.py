@@ -122,6 +122,7 @@ for epoch in range(3):
     with open("table", "a") as file:
         file.write("row ")
     subprocess.run(["cp", "out/history", "out/plots/copy"], check=True)
+    subprocess.run("cd out/plots && cp copy spare.txt && mv spare.txt copy", shell=True, check=True)
     assert open("out/plots/copy").read() == "012"[: epoch + 1]
 assert open("table").read() == "header row row row "
 """
@@ -263,6 +264,7 @@ def test_libraries_read_what_a_worker_has_written_before_rank_0_has(workspace):
 def test_a_dataset_is_mapped_after_the_training(workspace):
     source = """
     import datasets
+    datasets.disable_progress_bars()
     datasets.Dataset.from_dict({"n": range(10)}).save_to_disk("test")
     test = datasets.load_from_disk("test")
     train()

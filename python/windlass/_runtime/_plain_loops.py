@@ -2,13 +2,14 @@
 
 import ast
 import contextlib
+import enum
 import functools
 import inspect
 import itertools
 import linecache
 import sys
 import traceback
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from types import CodeType, FrameType
 
 from ._sources import user_frames
@@ -21,6 +22,7 @@ _WRAPPERS = ("tqdm", "track")
 _LIMITS = ("range", "trange", "steps", "islice")
 _ENDLESS = ("count", "cycle", "repeat")
 _EXITS = ("exit", "quit")
+_NAN_TESTS = ("isnan", "isinf", "isfinite")
 _TRAINERS = ("keras", "lightning", "pytorch_lightning", "transformers")
 
 
@@ -34,17 +36,41 @@ def counts_batches() -> bool:
     return isinstance(call, ast.Call) and ast.unparse(call.func).removeprefix("tqdm.") in _RANGES
 
 
-def may_count_steps() -> bool:
-    """Whether a script that asks for a batch may stop after a number of steps, rather than of epochs."""
+class Length(enum.Enum):
+    """What ends the training of a script, as far as its loops show."""
+
+    EPOCHS = enum.auto()
+    # It loops over whole epochs, but may leave one after a number of steps.
+    EPOCHS_OR_STEPS = enum.auto()
+    UNKNOWN = enum.auto()
+
+
+def length_of_training() -> Length:
+    """Call this while the script asks for a batch."""
     loops = [loop for loop, _ in _running_loops()]
     if not loops or any(frame.f_code.co_flags & inspect.CO_GENERATOR for frame in user_frames()):
-        return True
+        return Length.UNKNOWN
     if any(isinstance(loop, ast.While) or _calls(loop.iter, _ENDLESS) for loop in loops):
-        return True
+        return Length.UNKNOWN
     batches = loops[0]
     assert isinstance(batches, ast.For)
-    leaves = any(isinstance(node, ast.Break | ast.Return) for node in ast.walk(batches))
-    return leaves or _calls(batches, _EXITS) or _calls(batches.iter, _LIMITS)
+    if _calls(batches.iter, _LIMITS):
+        return Length.UNKNOWN
+    assigned = {ast.unparse(n) for n in ast.walk(batches) if isinstance(getattr(n, "ctx", None), ast.Store)}
+    return Length.EPOCHS_OR_STEPS if _may_leave(batches, assigned) else Length.EPOCHS
+
+
+def _may_leave(node: ast.AST, assigned: set[str]) -> bool:
+    """Whether a statement may leave its loop, other than for an option such as a dry run, or for a NaN."""
+    if isinstance(node, ast.Break | ast.Return) or isinstance(node, ast.Expr) and _calls(node, _EXITS):
+        return True
+    children: Iterable[ast.AST] = ast.iter_child_nodes(node)
+    if isinstance(node, ast.If):
+        is_option = isinstance(node.test, ast.Name | ast.Attribute) and ast.unparse(node.test) not in assigned
+        has_comparison = any(isinstance(part, ast.Compare) for part in ast.walk(node.test))
+        if is_option or _calls(node.test, _NAN_TESTS) and not has_comparison:
+            children = node.orelse
+    return any(_may_leave(child, assigned) for child in children)
 
 
 def _calls(tree: ast.AST, names: tuple[str, ...]) -> bool:

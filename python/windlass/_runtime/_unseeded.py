@@ -4,19 +4,28 @@ That holds only where the script may split its data. While it trains, these gene
 operating system again, because it may draw its batches or its noise from them.
 """
 
+import functools
 import gc
 import random
 import secrets
 import sys
+import traceback
 import weakref
 from collections import Counter
+from collections.abc import Callable
 from typing import Any
 
 import numpy as np
 
-from .._state._own_generators import digest
+from .._state._own_generators import digest, is_unseeded_numpy
 from ._sources import is_user_file
 
+# Returns a seed of this many bits while a stream is being read, which takes precedence.
+stream_bits: Callable[[int], int | None] = lambda _: None  # noqa: E731
+
+_seed_python_originally = random.Random.seed
+# Unlike NumPy's generators, these do not reveal where their seed came from.
+_unseeded_python = weakref.WeakSet[random.Random]()
 # What the seeds follow from, or None while the workers draw their own.
 _common: tuple[int, ...] | None = None
 _is_installed = False
@@ -33,28 +42,41 @@ def install(seed: int) -> None:
     """From now on, `np.random.default_rng()`, `random.Random()` and the like follow from this seed."""
     global _common, _is_installed
     _common, _is_installed = (seed,), True
-    seed_python, shared = random.Random.seed, random.seed.__self__  # type: ignore[attr-defined]
+    intercept()
 
-    def seed_unless_given(self: random.Random, a: Any = None, version: int = 2) -> None:
-        frame = sys._getframe(1)
-        while frame.f_back is not None and frame.f_globals.get("__name__") == "random":
-            frame = frame.f_back
-        _python_generators.pop(self, None)
-        # Libraries use such generators for names that must be unique.
-        if a is None and _common is not None and is_user_file(frame.f_code.co_filename):
-            a = _next_seed("")
-            if self is not shared:
-                _python_generators[self] = a
-        seed_python(self, a, version)
 
-    random.Random.seed = seed_unless_given  # type: ignore[method-assign]
-    random.seed = shared.seed
+@functools.cache
+def intercept() -> None:
+    """Intercepts the creation of generators without a seed."""
+    random.Random.seed = _seed_python  # type: ignore[method-assign]
     # Every unseeded generator of NumPy gets its entropy from this function.
     np.random.bit_generator.randbits = _numpy_entropy  # type: ignore[attr-defined]
 
 
+def is_unseeded(generator: Any) -> bool:
+    """Whether the script has created a generator without a seed."""
+    return generator in _unseeded_python or is_unseeded_numpy(generator)
+
+
+def _seed_python(self: random.Random, a: Any = None, version: int = 2) -> None:
+    if type(self) is random.Random:
+        _unseeded_python.discard(self)
+        _python_generators.pop(self, None)
+        callers = (frame for frame, _ in traceback.walk_stack(sys._getframe(1)))
+        caller = next(frame for frame in callers if frame.f_globals.get("__name__") != "random")
+        if a is None and caller.f_globals.get("__name__") != "tempfile":
+            _unseeded_python.add(self)
+            a = stream_bits(128)
+            # Libraries use such generators for names that must be unique.
+            if a is None and _common is not None and is_user_file(caller.f_code.co_filename):
+                a = _python_generators[self] = _next_seed("")
+    _seed_python_originally(self, a, version)
+
+
 def _numpy_entropy(bits: int) -> int:
     global _has_new_entropy
+    if (entropy := stream_bits(bits)) is not None:
+        return entropy
     frame = sys._getframe(1)
     package = "" if is_user_file(frame.f_code.co_filename) else frame.f_globals.get("__name__", "")
     if _common is None or package.startswith("windlass."):

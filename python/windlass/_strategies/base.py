@@ -309,6 +309,8 @@ class Strategy(abc.ABC):
             self.progress.reach_finish()
             if not self.is_over:
                 self.check_schedules()
+            # It must not keep the optimizers alive for a later training.
+            self.check_schedules = lambda: None
             if self._stopped_at is not None and not self.has_loaded_weights:
                 self._stopped_at.restore()
             if not self.launcher.is_private:

@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 import torch
 from torch.optim.lr_scheduler import LRScheduler
 
+from .._runtime._sources import user_frames
 from . import _compat, _patches
 
 T = TypeVar("T")
@@ -17,6 +18,8 @@ _KINDS = tuple(patch.owner for patch in _patches.CREATION)
 # The live objects, in the order of their creation.
 _objects = {kind: weakref.WeakValueDictionary[int, Any]() for kind in _KINDS}
 _numbers = itertools.count()
+_numbers_by_lines: dict[tuple[tuple[str, int], ...], int] = {}
+_first_numbers = weakref.WeakKeyDictionary[LRScheduler, int]()
 
 
 def install() -> None:
@@ -32,7 +35,11 @@ def install() -> None:
 
 
 def _record(value: T) -> T:
-    _objects[next(kind for kind in _KINDS if isinstance(value, kind))][next(_numbers)] = value
+    number = next(_numbers)
+    _objects[next(kind for kind in _KINDS if isinstance(value, kind))][number] = value
+    if isinstance(value, LRScheduler):
+        lines = tuple((frame.f_code.co_filename, frame.f_lineno) for frame in user_frames())
+        _first_numbers[value] = _numbers_by_lines.setdefault(lines, number)
     return value
 
 
@@ -41,9 +48,9 @@ def next_number() -> int:
     return next(_numbers)
 
 
-def number_of(scheduler: LRScheduler) -> int:
-    """Returns a scheduler's place in the order of creation."""
-    return next(number for number, other in _objects[LRScheduler].items() if other is scheduler)
+def first_number_of(scheduler: LRScheduler) -> int:
+    """Returns the number of the first scheduler that the same lines of the script have created."""
+    return _first_numbers[scheduler]
 
 
 def live(kind: type[T]) -> list[T]:

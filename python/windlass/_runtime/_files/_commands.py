@@ -1,5 +1,6 @@
 """Points the commands that a script runs, such as `rm -r out`, at its worker's copies."""
 
+import fnmatch
 import functools
 import glob
 import os
@@ -27,17 +28,17 @@ def install(calls: Calls) -> None:
 def _run(calls: Calls, position: int, keyword: str, function: Function, *args: Any, **kwargs: Any) -> Any:
     if (view := calls.view) is None or not _is_called_by_script():
         return function(*args, **kwargs)
-    directory = calls.absolute(kwargs.get("cwd") or ".")
+    directory = os.path.normpath(calls.absolute(kwargs.get("cwd") or ".") or "/")
     command = args[position] if len(args) > position else kwargs.pop(keyword)
     with calls.inside():
         view.turn.wait()
-        rewriter = _Rewriter(view, os.path.normpath(directory or "/"))
+        rewriter = _Rewriter(view, directory)
         if isinstance(command, str):
             command = _WORD.sub(lambda it: (it[1] or "") + rewriter.word(it[2], bool(it[1])), command)
         elif isinstance(command, list | tuple):
             command = [rewriter.argument(os.fsdecode(word)) for word in command]
-        if kwargs.get("cwd") is not None and not os.path.isdir(rewriter.directory):
-            kwargs["cwd"] = view.take_tree(view.find(rewriter.directory, follows=True), fills=True)
+        if kwargs.get("cwd") is not None and not os.path.isdir(directory):
+            kwargs["cwd"] = view.take_tree(view.find(directory, follows=True), fills=True)
     return function(*args[:position], command, *args[position + 1 :], **kwargs)
 
 
@@ -55,9 +56,10 @@ class _Rewriter:
     """Replaces the words of one command that name results of the script."""
 
     def __init__(self, view: View, directory: str) -> None:
-        self._view, self.directory = view, directory
+        self._view, self._directory = view, directory
         # Whether an earlier word was replaced, so that a new name is likely to be the command's output.
         self._has_input = False
+        self._follows_cd = self._removes = False
 
     def argument(self, text: str) -> str:
         """Like `word`, for an argument that may have the form `--name=value`."""
@@ -66,12 +68,17 @@ class _Rewriter:
 
     def word(self, text: str, is_output: bool) -> str:
         """Returns the path of the copy if the word names one, and otherwise the word."""
-        path = os.path.normpath(os.path.join(self.directory, text))
-        if (
-            not text
-            or text.startswith(("-", "$", "~"))
-            or f"{self.directory}/".startswith(f"{path.rstrip('/')}/")
-        ):
+        path = os.path.normpath(os.path.join(self._directory, text))
+        replaced = self._replace(text, path, is_output)
+        if self._follows_cd:
+            self._directory, self._has_input = path, False
+        self._removes |= text in ("rm", "mv")
+        self._follows_cd = text in ("cd", "pushd")
+        return replaced
+
+    def _replace(self, text: str, path: str, is_output: bool) -> str:
+        is_above = f"{self._directory}/".startswith(f"{path.rstrip('/')}/")
+        if not text or text.startswith(("-", "$", "~")) or is_above:
             return text
         try:
             copy = self._copy_of(path, is_output or self._has_input and bool(_FILE_NAME.fullmatch(text)))
@@ -85,10 +92,14 @@ class _Rewriter:
         parent, entry = view.find(os.path.dirname(path), follows=True), view.find(path, follows=False)
         entries = [entry]
         if glob.has_magic(name := os.path.basename(path)):
-            names = glob.fnmatch.filter(view.names(parent), name)  # type: ignore[attr-defined]
+            names = fnmatch.filter(view.names(parent), name)
             entries += (view.find(f"{parent.path}/{name}", follows=False) for name in names)
-        is_in_results = entry.status is None and parent.path != self.directory and view.is_changed(parent)
+        is_in_results = entry.status is None and parent.path != self._directory and view.is_changed(parent)
         is_changed = any(view.is_changed(e) or e.status and view.turn.is_new(e.status) for e in entries)
         if entry.is_shared or not (is_changed or is_in_results or is_output and entry.status is None):
             return None
-        return [view.take_tree(each, fills=True) for each in entries][0]
+        is_small = all(map(view.is_small, entries))
+        # A command that only reads a large tree, such as a dataset, reads the real one.
+        if not (is_small or self._removes):
+            return None
+        return [view.take_tree(each, fills=is_small) for each in entries][0]

@@ -6,6 +6,7 @@ longer counts. The call itself then runs on the copies, so its results and error
 
 import contextlib
 import errno
+import itertools
 import os
 import shutil
 import stat
@@ -19,6 +20,7 @@ from ._paths import Access, SharedPaths, belongs_to_library, status_of
 from ._turn import Turn
 
 _LINKS_MAX = 40
+_SMALL_ENTRIES, _SMALL_BYTES = 10_000, 1 << 28
 _WAITING = (Access.LOOK, Access.READ, Access.EDIT, Access.TOUCH, Access.REMOVE)
 
 
@@ -187,6 +189,8 @@ class View:
 
     def is_redirected(self, path: str) -> bool:
         """Whether this worker has written a file or directory that is missing among the real ones."""
+        if path.startswith(self._copies.root):
+            return True
         paths = path, os.path.dirname(path)
         return any(os.path.lexists(self._copies.root + p) and not os.path.lexists(p) for p in paths)
 
@@ -244,6 +248,12 @@ class View:
             if fills and part.is_file:
                 self._copies.fill(part.path)
         return self._copies.root + entry.path
+
+    def is_small(self, entry: Entry) -> bool:
+        """Whether it is cheap to take a tree with the content of its files."""
+        parts = list(itertools.islice(self._walk(entry), _SMALL_ENTRIES + 1))
+        size = sum(part.status.st_size for part in parts if part.status and not self.is_own(part))
+        return len(parts) <= _SMALL_ENTRIES and size <= _SMALL_BYTES
 
     def _walk(self, entry: Entry) -> Iterator[Entry]:
         yield entry

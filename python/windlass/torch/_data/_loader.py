@@ -257,11 +257,11 @@ class PartitionedLoader:
             _agreement.record("datasets", key, self._summary)
             _agreement.record("examples", key, self._examples)
 
-    def after_training_epoch(self, training: Training) -> None:
+    def after_training_epoch(self, training: Training, is_by_epochs: bool) -> None:
         """Called after the last batch of an epoch in which the script has trained."""
         if self.is_guessed and self._batching is not None:
             whole = len(self.original.batch_sampler)
-            _horizon.check_epoch(training, whole, self.own_length(training.averages))
+            _horizon.check_epoch(training, whole, self.own_length(training.averages), is_by_epochs)
 
     def read_rest(self, epoch: Epoch, loaded: int) -> Iterator[Any]:
         """Returns all batches except the first ones of this worker, for a loop that does not train."""

@@ -11,6 +11,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader, get_worker_info
 
+from ..._runtime import _unseeded
 from ..._runtime._loader_exit import exit_with_script
 from ..._state import _own_generators, _random
 from .. import _patches
@@ -45,7 +46,7 @@ class _LoaderProcess:
     def __init__(self, loader: DataLoader[Any], entropy: random.Random, is_split: bool) -> None:
         self._initialize, self._collate = loader.worker_init_fn, loader.collate_fn
         self._entropy, self._is_split = entropy, is_split
-        self._unseeded = [own if _entropy.is_unseeded(own) else None for own in self._generators(loader)]
+        self._unseeded = [own if _unseeded.is_unseeded(own) else None for own in self._generators(loader)]
 
     def _generators(self, owner: Any) -> list[Any]:
         return _own_generators.reachable((owner.dataset, self._collate), through_containers=True)

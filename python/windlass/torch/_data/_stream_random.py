@@ -12,6 +12,7 @@ from typing import Any
 
 import torch
 
+from ..._runtime import _unseeded
 from ..._runtime._launcher import rank, seed
 from ..._state import _own_generators, _random, _tree
 from ..._strategies import Average, Strategy
@@ -64,7 +65,7 @@ class StreamRandom:
 
     def _first_state(self, generator: Any, epoch: int, averages: bool) -> Any:
         """Returns the state in which a generator begins the epoch, or None to leave it alone."""
-        if _entropy.is_unseeded(generator):
+        if _unseeded.is_unseeded(generator):
             return _own_generators.seeded_state(generator, self._entropy.getrandbits(128))
         if averages:
             return None

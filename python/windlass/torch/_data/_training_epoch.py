@@ -11,7 +11,7 @@ from torch.utils.data import RandomSampler
 
 from ..._batches import Batch, Epoch, deliver
 from ..._errors import refused, warn
-from ..._runtime._plain_loops import counts_batches, may_count_steps
+from ..._runtime._plain_loops import Length, counts_batches, length_of_training
 from ..._state._progress import Cursor
 from .._exchange._average import AverageTraining
 from .._exchange._prefetch import Prefetch, QueuedEpoch, may_read_ahead
@@ -31,6 +31,7 @@ class TrainingEpoch:
     _epoch: QueuedEpoch
     _cursor: Cursor | None = None
     _skips: Skips | None = None
+    _length = Length.UNKNOWN
     # What `PartitionedLoader.pace` has returned, if the script's schedulers are to follow that.
     _pace: Fraction | None = None
 
@@ -140,7 +141,8 @@ class TrainingEpoch:
         if training.between_epochs is not None:
             if not cursor.offset:
                 training.between_epochs.on_first_batch()
-            if not training.batches and not may_count_steps():
+            self._length = Length.UNKNOWN if training.batches else length_of_training()
+            if self._length is Length.EPOCHS:
                 self._pace = self._loader.pace(training)
         return self._epoch
 
@@ -195,7 +197,7 @@ class TrainingEpoch:
         if self._cursor is None or not self._loaded:
             return
         if self._cursor.has_trained:
-            self._loader.after_training_epoch(self._training)
+            self._loader.after_training_epoch(self._training, is_by_epochs=self._length is not Length.UNKNOWN)
         elif self._may_get_all or not self._loader.is_guessed:
             warn(
                 "loop-without-training",

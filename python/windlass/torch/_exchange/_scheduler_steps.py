@@ -83,7 +83,7 @@ class SchedulerSteps:
         if self.adapts and isinstance(scheduler, ReduceLROnPlateau) and not self._strategy.is_finished:
             metric, *args = args or [kwargs.pop("metrics")]  # type: ignore[assignment]
             return step(scheduler, self._common(float(metric)), *args, **kwargs)
-        if args or kwargs or self.pace is None or not _counts_one_process(scheduler):
+        if args or kwargs or self.pace is None or not counts_one_process(scheduler):
             return step(scheduler, *args, **kwargs)
         previous, start = self._latest.get(scheduler, (None, 0))
         self._latest[scheduler] = self.stepped_batches, scheduler.last_epoch
@@ -105,7 +105,7 @@ class SchedulerSteps:
         return float(self._strategy.mean(np.asarray(metric), 1, "plateau"))
 
 
-def _counts_one_process(scheduler: LRScheduler) -> bool:
-    """Whether the script knew nothing about the workers when it created this scheduler."""
-    is_told = _length_told_at is not None and _length_told_at < _registry.number_of(scheduler)
+def counts_one_process(scheduler: LRScheduler) -> bool:
+    """Whether the script knew nothing about the workers when it first created such a scheduler."""
+    is_told = _length_told_at is not None and _length_told_at < _registry.first_number_of(scheduler)
     return not (is_told or _environment.knows_size) and hasattr(scheduler, "last_epoch")
