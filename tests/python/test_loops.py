@@ -52,7 +52,7 @@ def run_unchanged(workspace, source, code):
 
 
 def test_training_in_a_loop_that_got_all_data_is_an_error(workspace):
-    source = "batches = iter(loader)\nstep(torch.cat([next(batches), next(batches)]))"
+    source = "batches = iter(loader)\nstep(torch.cat([next(batches) for _ in range(10)]))"
     assert re.search("all of its data\nhint: call backward", run_unchanged(workspace, source, 5).stderr)
 
 

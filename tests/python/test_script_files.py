@@ -228,6 +228,17 @@ def test_what_the_script_does_decides_whether_every_worker_writes(workspace, lin
     assert tree_of(workspace) == {f"{name}-{n}": text for n in range(1 + knows) for name, text in names}
 
 
+def test_a_file_can_be_renamed_after_the_script_has_asked_for_its_rank(workspace):
+    source = """
+    train()
+    os.makedirs("out", exist_ok=True)
+    torch.save(x, partial := f"out/{os.getpid()}")
+    os.replace(partial, "out/" + os.environ["RANK"])
+    """
+    run(workspace, source, "--workers 2")
+    assert sorted(path.name for path in (workspace.path / "out").iterdir()) == ["0", "1"]
+
+
 def test_a_worker_does_not_wait_for_the_first_before_it_opens_a_process_group(workspace):
     source = """
     os.makedirs("out/logs", exist_ok=True)

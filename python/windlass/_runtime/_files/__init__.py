@@ -107,7 +107,7 @@ def end() -> None:
     """Called when the script turns out to know about ranks, so that it decides which worker writes a file."""
     release_others()
     if _calls is not None:
-        _calls.end(with_files=_is_in_setup)
+        _calls.end()
 
 
 def retry_setup(outcome: str) -> None:

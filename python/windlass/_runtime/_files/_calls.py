@@ -265,17 +265,17 @@ class Calls:
             function((entry.path or "/") if entry.has_real_directory else view.take_tree(entry, fills=True))
         self._directory = entry.path or "/"
 
-    def end(self, with_files: bool) -> None:
-        """Continues with the real files. With `with_files`, those that only this worker has become real."""
+    def end(self) -> None:
+        """Continues with the real files. Those that only this worker has become real."""
         with self.inside():
             files, self.files = self.files, None
             if not isinstance(files, View):
                 return
-            files.publish(with_files)
+            files.publish()
             if self._directory is not None:
                 directory, self._directory = self._directory, None
                 os.chdir(directory)
-            for descriptor in list(self._opened) if with_files else ():
+            for descriptor in list(self._opened):
                 if (path := self._path_of(descriptor)) is not None and os.path.isfile(path):
                     real = os.open(path, os.O_RDWR | os.O_APPEND)
                     os.dup2(real, descriptor, inheritable=os.get_inheritable(descriptor))

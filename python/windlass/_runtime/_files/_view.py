@@ -281,14 +281,14 @@ class View:
         """Like `real_entries`, with only the names."""
         return list(self.real_entries(directory))
 
-    def publish(self, with_files: bool) -> None:
-        """Creates the directories, and possibly the files, that only this worker has."""
+    def publish(self) -> None:
+        """Creates the directories and the files that only this worker has."""
         for directory, _, names in os.walk(self._copies.root):
             real = directory.removeprefix(self._copies.root)
             with contextlib.suppress(OSError):
                 if real in self._taken:
                     os.makedirs(real, exist_ok=True)
-                for path in (f"{real}/{name}" for name in names if with_files):
+                for path in (f"{real}/{name}" for name in names):
                     if not os.path.lexists(path):
                         shutil.copy2(self._copies.content_of(path), path, follow_symlinks=False)
 

@@ -24,6 +24,9 @@ from ._skips import Skips
 if TYPE_CHECKING:
     from ._loader import PartitionedLoader
 
+# A script that has loaded more batches before its first gradient may train on all of them.
+_SKIPPED_MAX = 8
+
 
 class TrainingEpoch:
     """One loop over a loader, which may turn out not to train."""
@@ -95,7 +98,11 @@ class TrainingEpoch:
         training.steps.take_examples()
         training.strategy.progress.close_epoch(cursor)
 
+        skipped = 0
+
         def resume() -> None:
+            if skipped > _SKIPPED_MAX:
+                _refuse_training()
             training.strategy.progress.reopen_epoch(cursor)
             training.on_batch(self, first)
             if isinstance(training, AverageTraining):
@@ -103,6 +110,7 @@ class TrainingEpoch:
 
         with self._unpartitioned(on_training=resume):
             for data in self._loader.read_rest(source, self._loaded):
+                skipped += 1
                 yield data
                 if cursor.has_trained:
                     break
@@ -209,7 +217,7 @@ class TrainingEpoch:
 
 def _refuse_training() -> None:
     raise refused(
-        "the script trains in a loop that had loaded all of this worker's batches without calling "
-        "backward(), so Windlass gave every worker all of its data",
-        hint="train on the first batches before you load the last",
+        "the script trains in a loop that had loaded many batches without calling backward(), so Windlass "
+        "gave every worker all of its data",
+        hint="call backward() for one of the first batches, before you load the next",
     )
