@@ -49,6 +49,7 @@ def test_the_flag_and_the_placeholder_need_each_other_without_an_optimizer(works
     )
 
 
+@pytest.mark.slow
 def test_later_searches_start_from_the_first_and_the_best_trials_are_the_reported_runs(workspace):
     script = workspace.write(SCRIPT.replace("near(0.316)", "near(0.01 * 3.16 ** windlass.world_size())"))
     command = "windlass compare --workers 2 --modes async,sync --lr auto --reuse --out out --".split()

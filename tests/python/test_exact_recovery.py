@@ -133,7 +133,7 @@ def assert_stopped_with_commands(workspace, errors, mode):
 
 
 def sweep():
-    in_ci = [("plain", "sync"), ("epochs", "fedavg"), ("keras", "async"), ("ddp", "async")]
+    in_ci = [("plain", "sync"), ("epochs", "fedavg"), ("ddp", "async")]
     for script in SCRIPTS:
         for mode in "sync", "async", "fedavg":
             for seed in range(4):

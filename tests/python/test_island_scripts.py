@@ -170,7 +170,12 @@ def test_processes_shuffle_alike_before_a_split_and_otherwise_sample_independent
 
 @pytest.mark.parametrize("mode", ["fedavg", pytest.param("sync", marks=pytest.mark.slow)])
 @pytest.mark.parametrize(
-    "library", ["ddp", *(pytest.param(name, marks=requires(name)) for name in ("transformers", "lightning"))]
+    "library",
+    [
+        "ddp",
+        pytest.param("lightning", marks=requires("lightning")),
+        pytest.param("transformers", marks=[requires("transformers"), pytest.mark.slow]),
+    ],
 )
 def test_an_unchanged_script_has_its_data_partitioned_among_the_workers(workspace, library, mode):
     python, name = workspace.write(PRELUDE + UNCHANGED[library])

@@ -116,10 +116,8 @@ def test_the_organizer_cannot_make_a_trainer_send_before_its_edit(study, source)
     ("source", "call"),
     [
         pytest.param(script(CLIP), "for epoch in", id="epochs"),
-        pytest.param(KERAS, "model.fit(", id="keras", marks=requires("keras")),
-        pytest.param(
-            LIGHTNING, "trainer.fit(", id="lightning", marks=[requires("lightning"), pytest.mark.slow]
-        ),
+        pytest.param(KERAS, "model.fit(", id="keras", marks=[requires("keras"), pytest.mark.slow]),
+        pytest.param(LIGHTNING, "trainer.fit(", id="lightning", marks=requires("lightning")),
     ],
 )
 def test_a_site_whose_rounds_are_within_another_loop_sends_nothing(study, source, call):

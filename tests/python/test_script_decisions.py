@@ -256,7 +256,11 @@ def trained_rows(workspace, mode, bad=(), condition="not loss.isfinite()", data=
     return set(np.flatnonzero(found[0][0]))
 
 
-@pytest.mark.parametrize("bad", [[0], [3], [8, 14, 20], [22], [24], [2, 10, 12]], ids=str)
+@pytest.mark.parametrize(
+    "bad",
+    [[3], [8, 14, 20], [22], *(pytest.param(bad, marks=slow) for bad in ([0], [24], [2, 10, 12]))],
+    ids=str,
+)
 def test_sync_trains_on_every_batch_that_has_no_nan(workspace, bad):
     assert trained_rows(workspace, "sync", bad) == {
         row for row in range(25) if row // 2 not in np.array(bad) // 2

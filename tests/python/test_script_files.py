@@ -136,7 +136,7 @@ def assert_prepared_once(workspace, logs):
     assert (workspace.path / "table").read_text() == "header row row row "
 
 
-@pytest.mark.parametrize("mode", ["sync", "async"])
+@pytest.mark.parametrize("mode", ["async", pytest.param("sync", marks=pytest.mark.slow)])
 def test_the_others_reuse_the_downloads_of_the_first_worker_and_leave_its_files_alone(workspace, mode):
     file_operations.create_tree(workspace.path / "out")
     run(workspace, SETUP, f"--workers 3 --mode {mode}")

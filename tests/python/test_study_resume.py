@@ -89,7 +89,7 @@ def uninterrupted_model(workspace):
         pytest.param(TORCH, 3, 2, id="torch-out-of-epochs", marks=[requires("torch"), pytest.mark.slow]),
         pytest.param(PLAIN_LOOP, 2, 4, id="plain-loop", marks=[requires("torch"), pytest.mark.slow]),
         pytest.param(KERAS, 2, 4, id="keras", marks=[requires("keras", "jax"), pytest.mark.slow]),
-        pytest.param(JAX, 2, 4, id="jax", marks=requires("jax")),
+        pytest.param(JAX, 2, 4, id="jax", marks=[requires("jax"), pytest.mark.slow]),
     ],
 )
 def test_an_extended_study_matches_an_uninterrupted_one(study, script, rounds, epochs):

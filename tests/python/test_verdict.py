@@ -82,6 +82,7 @@ def test_the_cause_is_named_and_the_next_step_helps(workspace, row, flags, cause
         assert after["at_end"]["accuracy"] > before["at_end"]["accuracy"] + 0.01
 
 
+@pytest.mark.slow
 def test_among_modes_with_the_same_cause_the_step_is_for_the_fastest(workspace):
     flags = f"{CLUSTER} {FAST} --workers 4 --modes sync,async --link-rate 20mbit --lr 0.1"
     _, report = compare(workspace, flags)

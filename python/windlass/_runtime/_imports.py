@@ -18,22 +18,24 @@ def before_import(name: str, callback: Callable[[ModuleType], None]) -> None:
 
 def _watch(name: str, callback: Callable[[ModuleType], None], is_early: bool) -> None:
     if (module := sys.modules.get(name)) is not None:
-        callback(module)
-    else:
-        sys.meta_path.insert(0, _Finder(name, callback, is_early))
+        return callback(module)
+    (_FINDER.early if is_early else _FINDER.late).setdefault(name, []).append(callback)
+    # A library may have put its own hook first.
+    sys.meta_path[:] = [_FINDER, *(finder for finder in sys.meta_path if finder is not _FINDER)]
 
 
 class _Finder:
-    """An import hook for one module.
+    """The import hook for all modules, since Python asks each hook about thousands of them.
 
-    It stays active until the module runs, because libraries also look for a module without importing it.
+    A callback stays until its module runs, because libraries also look for a module without importing it.
     """
 
-    def __init__(self, name: str, callback: Callable[[ModuleType], None], is_early: bool) -> None:
-        self._name, self._callback, self._is_early, self._is_done = name, callback, is_early, False
+    def __init__(self) -> None:
+        self.early: dict[str, list[Callable[[ModuleType], None]]] = {}
+        self.late: dict[str, list[Callable[[ModuleType], None]]] = {}
 
     def find_spec(self, name: str, *args: Any, **kwargs: Any) -> Any:
-        if name != self._name or self._is_done:
+        if name not in self.early and name not in self.late:
             return None
         later = sys.meta_path[sys.meta_path.index(self) + 1 :]
         specs = (finder.find_spec(name, *args, **kwargs) for finder in later if hasattr(finder, "find_spec"))
@@ -42,15 +44,16 @@ class _Finder:
             return spec
         execute = spec.loader.exec_module
 
+        # The loader of an archive serves all of its modules.
         def execute_and_call_back(module: ModuleType) -> None:
-            for step in (self._call_back, execute) if self._is_early else (execute, self._call_back):
-                step(module)
+            for callback in self.early.pop(module.__name__, ()):
+                callback(module)
+            execute(module)
+            for callback in self.late.pop(module.__name__, ()):
+                callback(module)
 
         spec.loader.exec_module = execute_and_call_back
         return spec
 
-    def _call_back(self, module: ModuleType) -> None:
-        # The loader of an archive serves all of its modules.
-        if module.__name__ == self._name and not self._is_done:
-            self._is_done = True
-            self._callback(module)
+
+_FINDER = _Finder()

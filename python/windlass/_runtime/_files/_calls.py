@@ -134,6 +134,9 @@ class Calls:
 
     def _call(self, access: Access, follows: bool, function: Function, *args: Any, **kwargs: Any) -> Any:
         given = args[0] if args else kwargs.get("path")
+        # Importing PyTorch resolves the paths of thousands of modules.
+        if access is Access.LOOK and type(given) is str and self._shared.leads_to_system(given):
+            return function(*args, **kwargs)
         if (path := self.absolute(given, kwargs.get("dir_fd"))) is None:
             return function(*args, **kwargs)
         kwargs.pop("path", None)

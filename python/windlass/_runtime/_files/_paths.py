@@ -71,6 +71,8 @@ class SharedPaths:
         self._caches = tuple(p for p in {*_prefixes(*caches), *hidden} if not work.startswith(p))
         others = [p for p in _prefixes(*system) if not work.startswith(p)]
         self._prefixes = (*self._caches, *others, *_prefixes(run, scratch))
+        self._system = tuple(others)
+        self._above_system = {str(parent) for path in others for parent in Path(path).parents}
         self._results = _prefixes(run / "output")
         # What `tempfile` has created in each temporary directory. No other worker knows these names.
         self._unique: dict[str, set[str]] = {}
@@ -81,6 +83,10 @@ class SharedPaths:
             return True
         unique = list(self._unique.items())
         return any(path.removeprefix(directory).partition("/")[0] in names for directory, names in unique)
+
+    def leads_to_system(self, path: str) -> bool:
+        """Whether this is a path of the system or of a library, or a directory above those."""
+        return path in self._above_system or ".." not in path and f"{path}/".startswith(self._system)
 
     def is_cache(self, path: str) -> bool:
         """Whether libraries put their downloads here."""
