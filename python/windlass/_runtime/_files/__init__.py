@@ -98,7 +98,7 @@ def end_setup() -> None:
 
 
 def on_join() -> None:
-    """A script that joins the run by itself knows about ranks."""
+    """Ends the redirection if the script has called `join`, because it then handles ranks explicitly."""
     if _is_in_setup:
         end()
 
