@@ -6,7 +6,8 @@ import shlex
 import shutil
 
 import pytest
-from workspace import Workspace
+from interpreters import python_for
+from workspace import Workspace, requires
 
 # Stands in for ssh, with a home directory for each host.
 SSH = """#!/usr/bin/env bash
@@ -65,6 +66,38 @@ def project(workspace):
 def left_out(errors, direction):
     (line,) = re.findall(f"not copied {direction} the hosts: (.*)", errors)
     return {reason: set(names.split(", ")) for names, reason in re.findall(r"(?:^|; )(.*?) \((.*?)\)", line)}
+
+
+UNEDITED = """
+import os, time, torch
+if not os.path.exists("data/rows"):
+    print("downloading")
+    os.mkdir("data")
+    with open("data/rows", "w") as file:
+        time.sleep(0.5)
+        file.write("rows")
+assert open("data/rows").read() == "rows"
+os.system("sh unpack.sh")
+assert open("data/unpacked").read() == "once"
+model = torch.nn.Linear(2, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+for batch in torch.utils.data.DataLoader(torch.ones(8, 2)):
+    model(batch).sum().backward()
+    optimizer.step()
+torch.save(model.state_dict(), "model.pt")
+"""
+
+
+@pytest.mark.ci
+@requires("torch")
+def test_the_first_worker_of_each_host_prepares_its_disk_for_an_unedited_script(project):
+    project.write({"train.py": UNEDITED, "unpack.sh": "printf once >> data/unpacked"})
+    python = python_for(UNEDITED)
+    project.train(f"--workers 4 --run-dir runs/a -- {python} -m windlass train.py", "--hosts vm0:2,vm1:2")
+    logs = [(project.path / f"runs/a/logs/worker-{worker}.log").read_text() for worker in range(4)]
+    assert ["downloading" in log for log in logs] == [True, False, True, False]
+    prepared = {"train.py", "unpack.sh", "data/rows", "data/unpacked"}
+    assert [set(project.copied(host)) for host in ("vm0", "vm1")] == [prepared | {"model.pt"}, prepared]
 
 
 def test_a_script_gets_its_files_with_their_modes_but_no_secret_that_it_does_not_name(project):

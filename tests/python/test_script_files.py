@@ -164,6 +164,27 @@ def test_workers_with_their_own_launchers_share_the_setup_through_the_run_direct
     assert not list(workspace.path.glob("run/*.files"))
 
 
+def test_a_command_that_hides_its_files_runs_once(workspace):
+    (workspace.path / "reset.sh").write_text("rm -rf out; mkdir out; echo ready; exit 3")
+    (workspace.path / "evaluate.sh").write_text("sleep 0.2; printf x >> out/scores")
+    source = """
+    done = subprocess.run(["sh", "reset.sh"], capture_output=True)
+    result([done.returncode, done.stdout == b"ready\\n"])
+    history = open("out/history", "w")
+    for epoch in range(3):
+        train()
+        print(epoch, end="", file=history, flush=True)
+        time.sleep(0.2 * (rank == epoch))
+        assert not (os.system("sh evaluate.sh") if epoch else subprocess.check_call(["sh", "evaluate.sh"]))
+        result(open("out/scores").read())
+    result(subprocess.check_output("cat", input=str(rank), text=True))
+    """
+    run(workspace, source)
+    assert tree_of(workspace) == {"history": "012", "scores": "xxx"}
+    for worker in range(3):
+        assert results(workspace.log(worker)) == [[3, True], "x", "xx", "xxx", str(worker)]
+
+
 def test_a_script_that_insists_on_a_new_directory_trains(workspace):
     source = """
     if os.path.exists("out"):

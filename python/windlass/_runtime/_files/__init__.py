@@ -22,6 +22,7 @@ from . import _commands, _libraries
 from ._calls import Calls
 from ._copies import Copies
 from ._journal import Recorder, Snapshot
+from ._once import Once
 from ._paths import SharedPaths
 from ._turn import Turn
 from ._view import View
@@ -66,6 +67,7 @@ def install(hello: Hello, scratch: Path, run_again: Callable[[str, str], NoRetur
         _commands.install(_calls)
     _calls.install()
     _libraries.install(_calls)
+    Once(_calls, _recorder).install()
 
 
 def are_copies() -> bool:

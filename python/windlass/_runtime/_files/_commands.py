@@ -26,30 +26,45 @@ def install(calls: Calls) -> None:
 
 
 def _run(calls: Calls, position: int, keyword: str, function: Function, *args: Any, **kwargs: Any) -> Any:
-    if (view := calls.view) is None or not _is_called_by_script():
+    if calls.view is None or script_line() is None:
         return function(*args, **kwargs)
-    directory = os.path.normpath(calls.absolute(kwargs.get("cwd") or ".") or "/")
     command = args[position] if len(args) > position else kwargs.pop(keyword)
+    command, directory = _redirect(calls, command, kwargs.get("cwd")) or (command, None)
+    if directory is not None:
+        kwargs["cwd"] = directory
+    return function(*args[:position], command, *args[position + 1 :], **kwargs)
+
+
+def names_copies(calls: Calls, command: Any, directory: Any) -> bool:
+    """Whether a command, or the directory that it is run in, names results of the script."""
+    return _redirect(calls, command, directory) is not None
+
+
+def _redirect(calls: Calls, command: Any, directory: Any) -> tuple[Any, Any] | None:
+    """Returns a command and its directory with the paths of the copies, if they name any."""
+    view, absolute = calls.view, os.path.normpath(calls.absolute(directory or ".") or "/")
+    assert view is not None
     with calls.inside():
         view.turn.wait()
-        rewriter = _Rewriter(view, directory)
+        rewriter = _Rewriter(view, absolute)
         if isinstance(command, str):
             command = _WORD.sub(lambda it: (it[1] or "") + rewriter.word(it[2], bool(it[1])), command)
         elif isinstance(command, list | tuple):
             command = [rewriter.argument(os.fsdecode(word)) for word in command]
-        if kwargs.get("cwd") is not None and not os.path.isdir(directory):
-            kwargs["cwd"] = view.take_tree(view.find(directory, follows=True), fills=True)
-    return function(*args[:position], command, *args[position + 1 :], **kwargs)
+        if directory is not None and not os.path.isdir(absolute):
+            return command, view.take_tree(view.find(absolute, follows=True), fills=True)
+    return (command, directory) if rewriter.has_replaced else None
 
 
-def _is_called_by_script() -> bool:
+def script_line() -> tuple[str, int] | None:
+    """Returns the file and the line that run the current command, unless a library does."""
     frame = sys._getframe()
     while frame.f_back is not None and (
         frame.f_globals.get("__package__") == __package__
         or frame.f_globals["__name__"] in ("os", "subprocess")
     ):
         frame = frame.f_back
-    return is_user_file(frame.f_code.co_filename)
+    return (frame.f_code.co_filename, frame.f_lineno) if is_user_file(frame.f_code.co_filename) else None
 
 
 class _Rewriter:
@@ -59,7 +74,7 @@ class _Rewriter:
         self._view, self._directory = view, directory
         # Whether an earlier word was replaced, so that a new name is likely to be the command's output.
         self._has_input = False
-        self._follows_cd = self._removes = False
+        self._follows_cd = self._removes = self.has_replaced = False
 
     def argument(self, text: str) -> str:
         """Like `word`, for an argument that may have the form `--name=value`."""
@@ -70,6 +85,7 @@ class _Rewriter:
         """Returns the path of the copy if the word names one, and otherwise the word."""
         path = os.path.normpath(os.path.join(self._directory, text))
         replaced = self._replace(text, path, is_output)
+        self.has_replaced |= replaced != text
         if self._follows_cd:
             self._directory, self._has_input = path, False
         self._removes |= text in ("rm", "mv")

@@ -31,12 +31,21 @@ class Record(NamedTuple):
     has_content: bool
 
 
+class Outcome(NamedTuple):
+    """The result of a command, with the output that the script has captured."""
+
+    status: int
+    stdout: str | bytes | None = None
+    stderr: str | bytes | None = None
+
+
 class Recorder:
     """The `Files` of a worker that changes the real ones."""
 
     def __init__(self, directory: Path, rank: int, shared: SharedPaths) -> None:
         self._directory, self._shared = directory / f"worker-{rank}.files", shared
-        self._directory.mkdir(parents=True, exist_ok=True)
+        # The script's files, and the output of its commands, may be private.
+        self._directory.mkdir(0o700, parents=True, exist_ok=True)
         self._journal = os.open(self._directory / _JOURNAL, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o666)
         self._room = min(_TOTAL_BYTES_MAX, shutil.disk_usage(directory).free // 8)
         self._recorded: set[str] = set()
@@ -48,6 +57,11 @@ class Recorder:
         if self._is_in_setup:
             self._is_in_setup, self._recorded = False, set()
             self._write(event="ready", draws=draws)
+
+    def record_command(self, name: str, is_running: bool, outcome: Outcome | None) -> None:
+        """Adds the beginning or the end of a command. Without an outcome, the others run it themselves."""
+        fields = outcome and [list(it) if isinstance(it, bytes) else it for it in outcome]
+        self._write(event="run" if is_running else "exit", name=name, outcome=fields)
 
     def locate(self, path: str, access: Access, follows: bool) -> str:
         if access.changes and (real := _canonical(path, follows)) not in self._shared:
@@ -109,6 +123,9 @@ class Journal:
         self.directory, self._file, self._offset = directory, str(directory / _JOURNAL), 0
         self.rank, self.node, self.started, self.is_ready = -1, "", time.time(), False
         self.draws: int | None = None
+        # The commands that have begun, and those that have ended.
+        self.running: set[str] = set()
+        self.outcomes: dict[str, Outcome | None] = {}
 
     def read(self) -> list[dict[str, Any]]:
         """Returns the new lines. A network file system shows them only to those who open the file again."""
@@ -117,6 +134,7 @@ class Journal:
         except FileNotFoundError:
             # Its launcher has exited.
             self.is_ready |= self._offset > 0
+            self.running.clear()
             return []
         size = os.fstat(descriptor).st_size - self._offset
         text = os.pread(descriptor, size, self._offset) if size > 0 else b""
@@ -129,9 +147,16 @@ class Journal:
         for line in lines:
             if line["event"] == "start":
                 self.rank, self.node, self.is_ready = line["rank"], line["node"], False
-                self.started = min(self.started, line["time"])
+                self.started, self.running, self.outcomes = min(self.started, line["time"]), set(), {}
             elif line["event"] == "ready":
                 self.is_ready, self.draws = True, line["draws"]
+            elif line["event"] == "run":
+                self.running.add(line["name"])
+            elif line["event"] == "exit":
+                fields: list[Any] = [
+                    bytes(it) if isinstance(it, list) else it for it in line["outcome"] or ()
+                ]
+                self.outcomes[line["name"]] = Outcome(*fields) if fields else None
             line["is_setup"] = not self.is_ready
         return lines
 

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 
 from .._hello import Hello
 from .._sources import is_user_file
-from ._journal import Recorder, Snapshot
+from ._journal import Journal, Recorder, Snapshot
 from ._paths import Access, is_on_network
 
 _POLL_SECONDS = 0.01
@@ -76,6 +76,12 @@ class Turn:
         is_late = self._hello.journal_directory is not None and time.time() > self._started + _JOURNAL_SECONDS
         is_expected = is_missing and not is_late
         return not is_expected and all(journal.is_ready for journal in journals)
+
+    def first_of_node(self) -> Journal | None:
+        """Returns the journal of this node's first worker, unless that is this one."""
+        node, rank = socket.gethostname(), self._hello.rank
+        earlier = (it for it in self._snapshot.journals if it.node == node and it.rank < rank)
+        return min(earlier, key=lambda it: it.rank, default=None)
 
     def prepares_node(self, path: str, access: Access, is_free: bool) -> bool:
         """Whether a change is real, because it adds to a disk that this node's workers share only.
