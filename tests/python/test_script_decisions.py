@@ -2,7 +2,7 @@
 
 import numpy as np
 import pytest
-from test_unedited import launch, results, write
+from test_unedited import PREFETCHERS, launch, results, write
 from workspace import requires
 
 pytestmark = [pytest.mark.ci, requires("torch")]
@@ -133,6 +133,55 @@ def test_the_schedule_of_a_script_that_counts_its_steps_is_left_alone(workspace,
     source += "scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / 50)\n" + loop
     source += "        step(*batch)\n        scheduler.step()\n        result(scheduler.last_epoch)\n"
     assert on_workers(workspace, source)[0] == list(range(1, 51))
+
+
+LOOPS = """
+def moved(batches):
+    for batch in batches:
+        yield batch
+
+def begin():
+    global model, optimizer, scheduler, epoch, steps
+    model, epoch, steps = torch.nn.Linear(4, 1), 0, 0
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
+    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 10)
+
+def train(batch):
+    step(*batch)
+    scheduler.step()
+
+loader = DataLoader(data, 4, shuffle=True)
+begin()
+while epoch < 2:
+    for batch in moved(loader):
+        train(batch)
+    epoch += 1
+result(scheduler.last_epoch)
+begin()
+for epoch in itertools.count(1):
+    for batch in ahead(loader, 2):
+        train(batch)
+    if epoch == 2:
+        break
+result(scheduler.last_epoch)
+begin()
+for epoch in range(99):
+    for batch in loader:
+        train(batch)
+        steps += 1
+    if steps >= 50:
+        break
+result(scheduler.last_epoch)
+begin()
+batches, bar = iter(loader), range(10)
+for _ in bar:
+    train(next(batches))
+result(scheduler.last_epoch)
+"""
+
+
+def test_a_schedule_is_corrected_in_any_loop_that_counts_epochs_and_in_no_other(workspace):
+    assert on_workers(workspace, "import itertools" + PREFETCHERS + LOOPS) == [[50, 50, 52, 10]] * 2
 
 
 FOLDS = """
@@ -282,6 +331,64 @@ def test_accumulation_and_streams_lose_at_most_the_step_of_a_skipped_batch(
 ):
     found = trained_rows(workspace, "sync", [bad], data=data, accumulation=accumulation)
     assert bad not in found and found >= set(range(25)) - set(range(bad - 2, bad + 4))
+
+
+SKIPPING_PREFETCHED = """
+model = torch.nn.Linear(24, 1, bias=False)
+optimizer = torch.optim.SGD(model.parameters(), lr=1)
+each_step = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.99)
+each_epoch = torch.optim.lr_scheduler.{scheduler}
+loader = DataLoader(torch.eye(24), 2)
+for kind in "one", "three", "object", "thread":
+    for bad in [0], [10], [22], [8, 10], [4, 14, 18]:
+        torch.nn.init.zeros_(model.weight)
+        for inputs in kinds[kind](loader):
+            if inputs[:, bad].any():
+                continue
+            optimizer.zero_grad()
+            (-model(inputs).mean()).backward()
+            optimizer.step()
+            each_step.step()
+        each_epoch.step({metric})
+        result([bad, model.weight[0].tolist()])
+"""
+
+
+@pytest.mark.parametrize(
+    ("scheduler", "metric"), [("StepLR(optimizer, 2, 0.9)", ""), ("ReduceLROnPlateau(optimizer)", 1)]
+)
+def test_sync_loses_at_most_one_step_for_each_prefetched_batch_that_is_skipped(workspace, scheduler, metric):
+    source = PREFETCHERS + SKIPPING_PREFETCHED.format(scheduler=scheduler, metric=metric)
+    first, second = on_workers(workspace, source)
+    assert first == second and len(first) == 20
+    for bad, weights in first:
+        assert not np.array(weights)[bad].any() and np.count_nonzero(weights) >= 24 - 4 * len(bad)
+
+
+def test_a_script_with_two_backward_passes_may_skip_a_batch_of_a_stream(workspace):
+    source = SKIPPING.replace("loss.backward()", "loss.backward(retain_graph=True); loss.backward()")
+    source = source.format(bad=[8], condition="not loss.isfinite()", data="Stream()", accumulation=1)
+    first, second = on_workers(workspace, source)
+    assert first == second and set(np.flatnonzero(first[0])) == set(range(25)) - {8, 9, 10, 11}
+
+
+@pytest.mark.parametrize(("mode", "data"), [("sync", "rows"), ("sync", "Stream()"), ("async", "rows")])
+def test_a_script_may_skip_many_batches_at_the_start_of_an_epoch(workspace, mode, data):
+    source = SKIPPING.format(bad=[], condition="index < 9", data=data, accumulation=1)
+    first, second = on_workers(workspace, source, mode)
+    assert first == second and set(np.flatnonzero(first[0])) == set(range(18, 25))
+
+
+def test_a_script_that_trains_on_many_batches_that_it_has_collected_is_rejected(workspace):
+    source = """
+    held = []
+    for batch in loader:
+        held.append(batch)
+        if len(held) == 10:
+            for earlier in held:
+                step(*earlier)
+    """
+    assert "had loaded many batches" in launch(workspace, source, code=5).stderr
 
 
 @pytest.mark.parametrize("mode", [*MODES[1:], pytest.param("async --balance", marks=slow)])

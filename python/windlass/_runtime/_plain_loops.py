@@ -47,22 +47,64 @@ class Length(enum.Enum):
 
 def length_of_training() -> Length:
     """Call this while the script asks for a batch."""
-    loops = [loop for loop, _ in _running_loops()]
-    if not loops or any(frame.f_code.co_flags & inspect.CO_GENERATOR for frame in user_frames()):
+    running = list(_running_loops())
+    # The loops of generators pass the batches on to the one that trains.
+    passing = list(itertools.takewhile(lambda it: it[1].f_code.co_flags & inspect.CO_GENERATOR, running))
+    inner, outer = running[: len(passing) + 1], running[len(passing) + 1 :]
+    if len(passing) == len(running) or not all(_takes_all(*it) for it in inner):
         return Length.UNKNOWN
-    if any(isinstance(loop, ast.While) or _calls(loop.iter, _ENDLESS) for loop in loops):
+    steps = _counters(ast.walk(inner[-1][0]))
+    if not all(_counts_epochs(loop, steps) for loop, _ in outer):
         return Length.UNKNOWN
-    batches = loops[0]
-    assert isinstance(batches, ast.For)
-    if _calls(batches.iter, _LIMITS):
-        return Length.UNKNOWN
-    assigned = {ast.unparse(n) for n in ast.walk(batches) if isinstance(getattr(n, "ctx", None), ast.Store)}
-    return Length.EPOCHS_OR_STEPS if _may_leave(batches, assigned) else Length.EPOCHS
+    may_leave = any(_may_leave(loop, _assigned(loop)) for loop, _ in inner)
+    return Length.EPOCHS_OR_STEPS if may_leave else Length.EPOCHS
+
+
+def _takes_all(loop: Loop, frame: FrameType) -> bool:
+    """Whether it is the header of a loop that asks for the batch, and that sets no limit."""
+    if isinstance(loop, ast.While) or frame.f_lineno > (loop.iter.end_lineno or 0):
+        return False
+    return not _calls(loop.iter, _LIMITS + _ENDLESS)
+
+
+def _counts_epochs(loop: Loop, steps: set[str]) -> bool:
+    """Whether a loop around the batches ends after some iterations, rather than by a counter of `steps`."""
+    body = list(_outside_loops(loop))
+    tests = [n.test for n in body if isinstance(n, ast.If) and any(map(_is_exit, n.body + n.orelse))]
+    tests += [loop.test] if isinstance(loop, ast.While) else []
+    tested = {ast.unparse(node) for test in tests for node in ast.walk(test)}
+    if not tested.isdisjoint(steps):
+        return False
+    if isinstance(loop, ast.While):
+        return not tested.isdisjoint(_counters(body))
+    is_endless = _calls(loop.iter, _ENDLESS)
+    return not is_endless or not tested.isdisjoint({ast.unparse(loop.target), *_counters(body)})
+
+
+def _outside_loops(parent: ast.AST) -> Iterator[ast.AST]:
+    for node in ast.iter_child_nodes(parent):
+        if not isinstance(node, Loop):
+            yield node
+            yield from _outside_loops(node)
+
+
+def _counters(nodes: Iterable[ast.AST]) -> set[str]:
+    """Returns the variables to which these statements add a constant."""
+    additions = (node for node in nodes if isinstance(node, ast.AugAssign))
+    return {ast.unparse(node.target) for node in additions if isinstance(node.value, ast.Constant)}
+
+
+def _assigned(loop: Loop) -> set[str]:
+    return {ast.unparse(node) for node in ast.walk(loop) if isinstance(getattr(node, "ctx", None), ast.Store)}
+
+
+def _is_exit(node: ast.AST) -> bool:
+    return isinstance(node, ast.Break | ast.Return) or isinstance(node, ast.Expr) and _calls(node, _EXITS)
 
 
 def _may_leave(node: ast.AST, assigned: set[str]) -> bool:
     """Whether a statement may leave its loop, other than for an option such as a dry run, or for a NaN."""
-    if isinstance(node, ast.Break | ast.Return) or isinstance(node, ast.Expr) and _calls(node, _EXITS):
+    if _is_exit(node):
         return True
     children: Iterable[ast.AST] = ast.iter_child_nodes(node)
     if isinstance(node, ast.If):

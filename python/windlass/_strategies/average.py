@@ -27,7 +27,7 @@ from .table_sharing import TableSharing
 # What each worker sends with its gradients: whether it had a real batch, whether it has loaded weights, a
 # hash of its optimizer settings, a hash of its first gradient, a hash of its fingerprint if it has one, and
 # its `Pace`.
-_HEADER = struct.Struct("<??IIIQ?")
+_HEADER = struct.Struct("<??IIIQ?Q")
 _ACTIVITY = "averaging gradients"
 
 
@@ -38,6 +38,8 @@ class Pace(NamedTuple):
     remaining: int = 0
     # Whether the script has skipped the batch that the others compute this gradient on.
     has_skipped: bool = False
+    # The batches that the script has skipped before the first gradient of its epoch, if this is that one.
+    skipped_first: int = 0
 
 
 class Average(Strategy):
@@ -58,6 +60,8 @@ class Average(Strategy):
         self._begins_step = True
         # Whether this worker has taken another's batch in place of one that its script has skipped.
         self.may_repeat_batch = False
+        # Joins the exchanges that this worker lacks because its script has skipped prefetched batches.
+        self.catch_up: Callable[[], None] = lambda: None
         self._has_seen_nan = False
         # This worker's pace for the next exchange, and that of all workers in the latest one.
         self.pace, self.paces = Pace(), [Pace()]
@@ -158,7 +162,8 @@ class Average(Strategy):
     def _check_headers(self, headers: dict[int, tuple[Any, ...]]) -> None:
         _, has_loaded, settings, first_gradients, parameters, *paces = zip(*headers.values(), strict=True)
         self.paces = list(map(Pace, *paces))
-        if len(set(settings)) > 1:
+        # A worker that sits out may already have run the script's code for the end of the epoch.
+        if len(set(settings)) > 1 and not any(pace.has_skipped for pace in self.paces):
             ranks = list(headers)
             other = next(rank for rank, own in zip(ranks, settings, strict=True) if own != settings[0])
             raise refused(f"workers {ranks[0]} and {other} have different learning rates", hint=drift.HINT)
@@ -220,6 +225,7 @@ class Average(Strategy):
 
     def end_iteration(self, loop: Loop) -> None:
         if not loop.counts_steps:
+            self.catch_up()
             # A worker with fewer batches fails here, rather than running ahead into the next epoch.
             activity = "at the end of an epoch (all workers must take the same number of steps)"
             self.peers.receive(self.client.gather(b"", activity))
@@ -241,6 +247,11 @@ class Average(Strategy):
 
     def mean(self, value: NDArray[np.float64], weight: float, key: str) -> NDArray[np.float64]:
         return self.peers.mean(value, weight)
+
+    def finish(self) -> None:
+        if not self.is_finished:
+            self.catch_up()
+        super().finish()
 
     def _finish(self) -> None:
         self.client.finish_training(self.progress.training)

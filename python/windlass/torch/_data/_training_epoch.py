@@ -11,21 +11,23 @@ from torch.utils.data import RandomSampler
 
 from ..._batches import Batch, Epoch, deliver
 from ..._errors import refused, warn
+from ..._runtime._launcher import world_size
 from ..._runtime._plain_loops import Length, counts_batches, length_of_training
 from ..._state._progress import Cursor
+from ..._strategies import Average
 from .._exchange._average import AverageTraining
 from .._exchange._prefetch import Prefetch, QueuedEpoch, may_read_ahead
 from .._exchange._training import Training
 from ._balanced import BalancedEpoch
 from ._epochs import IndexEpoch
-from ._order import sampler_of
+from ._order import Division, sampler_of
 from ._skips import Skips
 
 if TYPE_CHECKING:
     from ._loader import PartitionedLoader
 
-# A script that has loaded more batches before its first gradient may train on all of them.
-_SKIPPED_MAX = 8
+# A script that loads more batches before its first gradient, and then takes more steps, has collected them.
+_COLLECTED_MAX = 8
 
 
 class TrainingEpoch:
@@ -37,6 +39,8 @@ class TrainingEpoch:
     _length = Length.UNKNOWN
     # What `PartitionedLoader.pace` has returned, if the script's schedulers are to follow that.
     _pace: Fraction | None = None
+    # The batches that `_pass_over` has omitted.
+    _passed_over = 0
 
     def __init__(self, loader: "PartitionedLoader", training: Training, completed: list[int]) -> None:
         self._loader, self._training, self._completed = loader, training, completed
@@ -90,7 +94,7 @@ class TrainingEpoch:
     def _read_rest_unless_trained(self, first: Batch) -> Generator[Any, None, bool]:
         """Yields all other batches, to a loop that has not trained on its first.
 
-        If it has only skipped that one, the batch that it trains on takes its place. This then returns True.
+        If it has only skipped some, the first that it trains on replaces that one, and this returns True.
         """
         training, cursor, source = self._training, self._cursor, self._epoch.source
         assert cursor is not None
@@ -98,15 +102,13 @@ class TrainingEpoch:
         training.steps.take_examples()
         training.strategy.progress.close_epoch(cursor)
 
-        skipped = 0
+        strategy, skipped, steps_before = training.strategy, 0, training.step_count
 
         def resume() -> None:
-            if skipped > _SKIPPED_MAX:
-                _refuse_training()
-            training.strategy.progress.reopen_epoch(cursor)
+            strategy.progress.reopen_epoch(cursor)
             training.on_batch(self, first)
-            if isinstance(training, AverageTraining):
-                training.strategy.may_repeat_batch = True
+            if isinstance(strategy, Average):
+                strategy.may_repeat_batch, strategy.pace = True, strategy.pace._replace(skipped_first=skipped)
 
         with self._unpartitioned(on_training=resume):
             for data in self._loader.read_rest(source, self._loaded):
@@ -114,12 +116,26 @@ class TrainingEpoch:
                 yield data
                 if cursor.has_trained:
                     break
-        if cursor.has_trained and isinstance(source, IndexEpoch | BalancedEpoch):
+        if not cursor.has_trained:
+            return False
+        if min(skipped, training.step_count - steps_before) > _COLLECTED_MAX:
+            _refuse_training()
+        self._pass_over(skipped)
+        if isinstance(source, IndexEpoch | BalancedEpoch):
             source.reload()
-        return cursor.has_trained
+        return True
+
+    def _pass_over(self, skipped: int) -> None:
+        """Omits this worker's part of the first batches, which the script has skipped on every worker."""
+        strategy = self._training.strategy
+        if isinstance(strategy, Average):
+            strategy.pace = strategy.pace._replace(skipped_first=0)
+            skipped = min(pace.skipped_first for pace in strategy.paces)
+        workers = 1 if self._loader.division is Division.OWN else world_size()
+        self._passed_over = strategy.progress.batches_to_skip = max((skipped + 1) // workers - 1, 0)
 
     def _begin_prefetch(self, delivery: Generator[Batch, None, None]) -> Prefetch:
-        prefetch = Prefetch(self._training.strategy, self._epoch, delivery)
+        prefetch = Prefetch(self._training.strategy, self._epoch, delivery, self._training.sit_out)
         self._training.prefetches.append(prefetch)
         return prefetch
 
@@ -180,6 +196,9 @@ class TrainingEpoch:
             self._check_complete(training.strategy.progress.steps - steps_before)
         finally:
             training.on_epoch_end(self)
+            if self._passed_over:
+                # With `--balance`, the epoch may have had fewer for this worker.
+                training.strategy.progress.batches_to_skip = 0
             if self._pace is not None:
                 training.scheduler_steps.pace = None
             if self._cursor is not None and isinstance(epoch := self._epoch.source, BalancedEpoch):

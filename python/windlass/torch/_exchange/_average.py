@@ -38,6 +38,7 @@ class AverageTraining(Training):
         super().__init__(strategy, replica)
         self._structure = list(map(id, replica.parameters().values()))
         self._loss_check = LossCheck()
+        strategy.catch_up = self._catch_up
         # Activation checkpointing looks up rows during the backward pass, for which the client must be free.
         self._early = EarlySending(strategy.launcher.overlaps and not replica.tables)
         # The loaders that the latest batches came from, and whether a gradient has been computed on those.
@@ -82,13 +83,27 @@ class AverageTraining(Training):
         trained = self._trained_batches + self._has_used_batches
         return trained > 0 and 3 * self.scheduler_steps.stepped_batches <= 2 * trained
 
-    def sit_out(self) -> None:
-        """Takes part in the exchange of a batch that the script has skipped. No worker steps on that."""
+    def sit_out(self) -> bool:
         self.strategy.pace = self.strategy.pace._replace(has_skipped=True)
         self._exchange(self._weight())
         self.strategy.pace = self.strategy.pace._replace(has_skipped=False)
+        if all(pace.has_skipped for pace in self.strategy.paces):
+            self.scheduler_steps.is_void = False
+            return False
+        if not self.accumulates:
+            # The script has also skipped any `zero_grad` that follows its step.
+            for parameter in self.replica.parameters().values():
+                parameter.grad = None
+        return True
+
+    def _catch_up(self) -> None:
+        for prefetch in self.prefetches:
+            prefetch.catch_up()
 
     def backward(self, run_backward: Callable[[], None], roots: Any, loss: Loss | None) -> None:
+        if self.scheduler_steps.is_void:
+            # The worker that has skipped this batch sits out only its first exchange.
+            return run_backward()
         if is_check_due(self.strategy.progress.steps) and self.strategy.launcher.size > 1:
             self._check_loss(roots)
         self._check_batches_are_known()

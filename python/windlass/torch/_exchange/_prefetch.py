@@ -8,7 +8,7 @@ import inspect
 import sys
 import threading
 from collections import deque
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from types import FrameType
 
 from ..._batches import Batch, Epoch
@@ -17,6 +17,8 @@ from ..._strategies import Strategy
 
 # The generators of these packages pass each batch on before they ask for the next.
 _TRANSPARENT_PACKAGES = ("windlass", "tqdm", "rich")
+# After this many batches that no worker has trained on, a prefetcher presumably loads several at a time.
+_IDLE_MAX = 4
 
 
 def may_read_ahead() -> bool:
@@ -62,9 +64,15 @@ class Prefetch:
     """Moves through the `delivery` of a queued epoch, whose first batch is the current one."""
 
     def __init__(
-        self, strategy: Strategy, epoch: QueuedEpoch, delivery: Generator[Batch, None, None]
+        self,
+        strategy: Strategy,
+        epoch: QueuedEpoch,
+        delivery: Generator[Batch, None, None],
+        sit_out: Callable[[], bool],
     ) -> None:
-        self._strategy, self._epoch, self._delivery = strategy, epoch, delivery
+        """`sit_out` is `Training.sit_out`."""
+        self._strategy, self._epoch, self._delivery, self._sit_out = strategy, epoch, delivery, sit_out
+        self._idle = 0
         self.has_loaded_all = self.is_done = False
         # The threads that load and that train. The latter is None until the script has trained.
         self._loading_thread = threading.current_thread()
@@ -87,6 +95,8 @@ class Prefetch:
 
     def load(self) -> Batch | None:
         """Returns the next batch for the script."""
+        if not (self._is_unprompted or self._passes or self.is_done) and self._idle < _IDLE_MAX:
+            self._idle += not self._sit_out()
         batch = None if self.is_done else self._epoch.load()
         if not self._is_unprompted:
             self._advance()
@@ -115,8 +125,23 @@ class Prefetch:
         if self._is_unprompted and self._passes >= self._passes_per_batch and not self._epoch.may_have_next():
             self._advance()
 
+    def catch_up(self) -> None:
+        """Ends a completely loaded epoch if the other workers have trained on its remaining batches.
+
+        Without requests, a skipped batch shows only in that this worker has fewer steps than they have.
+        """
+        # A thread that loads one epoch after the other does so while the script trains.
+        is_concurrent = threading.current_thread() is self._loading_thread is not self._training_thread
+        if self.has_loaded_all and self.has_trained and not (self.is_done or is_concurrent):
+            if all(self._sit_out() for _ in range(len(self._epoch.queue) + (not self._passes))):
+                self._pass_rest()
+
     def end(self) -> None:
         """Ends an epoch that has been loaded completely, whatever the script has done with its batches."""
+        self.catch_up()
+        self._pass_rest()
+
+    def _pass_rest(self) -> None:
         while self.has_loaded_all and not self.is_done:
             self._advance()
 

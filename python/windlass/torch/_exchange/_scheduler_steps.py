@@ -12,7 +12,7 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from ..._errors import note
 from ..._runtime import _environment
-from ..._strategies import Strategy
+from ..._strategies import Average, Strategy
 from .. import _pace, _registry
 from .._patches import Function, Patch
 
@@ -67,6 +67,8 @@ class SchedulerSteps:
         self.pace: Fraction | None = None
         # Whether the current batch takes no step, because another worker has skipped its own.
         self.is_void = False
+        # Those two for the last batch of an epoch, which a prefetcher ends before the schedulers' calls.
+        self._last: tuple[Fraction | None, bool] = None, False
         self.stepped_batches = 0
         # That number and the `last_epoch` at each scheduler's latest call.
         self._latest = weakref.WeakKeyDictionary[LRScheduler, tuple[int, int]]()
@@ -76,22 +78,35 @@ class SchedulerSteps:
         for scheduler in (s for optimizer in self._optimizers() for s in _registry.schedulers_of(optimizer)):
             follow(scheduler, self)
 
+    def on_batch(self) -> None:
+        """Called before the script gets a batch."""
+        self.is_void, self._last = False, (None, False)
+
+    def on_epoch_end(self) -> None:
+        """Called when the script has left a loader, or has reached its end."""
+        self.is_void, self._last = False, (self.pace, self.is_void)
+
     def step(self, step: Function, scheduler: LRScheduler, *args: Any, **kwargs: Any) -> Any:
         """Stands in for a scheduler's `step`."""
-        if self.is_void:
+        previous, start = self._latest.get(scheduler, (None, 0))
+        last_pace, was_void = self._last
+        if self.is_void or was_void and previous == self.stepped_batches:
             return None
+        self._latest[scheduler] = self.stepped_batches, getattr(scheduler, "last_epoch", 0)
         if self.adapts and isinstance(scheduler, ReduceLROnPlateau) and not self._strategy.is_finished:
             metric, *args = args or [kwargs.pop("metrics")]  # type: ignore[assignment]
             return step(scheduler, self._common(float(metric)), *args, **kwargs)
-        if args or kwargs or self.pace is None or not counts_one_process(scheduler):
+        is_known, is_per_step = scheduler in _pace.paces, previous == self.stepped_batches - 1
+        pace = self.pace or (last_pace if is_known and is_per_step else None)
+        if (
+            args
+            or kwargs
+            or pace is None
+            or not (is_known or is_per_step)
+            or not counts_one_process(scheduler)
+        ):
             return step(scheduler, *args, **kwargs)
-        previous, start = self._latest.get(scheduler, (None, 0))
-        self._latest[scheduler] = self.stepped_batches, scheduler.last_epoch
-        is_known = scheduler in _pace.paces
-        if not is_known and previous != self.stepped_batches - 1:
-            # It may step only once per epoch.
-            return step(scheduler)
-        _pace.paces[scheduler] = self.pace
+        _pace.paces[scheduler] = pace
         if is_known:
             return _pace.advance(scheduler)
         note(
@@ -102,6 +117,8 @@ class SchedulerSteps:
 
     def _common(self, metric: float) -> float:
         """Returns the mean over the workers, whose metrics may cover only their own batches."""
+        if isinstance(self._strategy, Average):
+            self._strategy.catch_up()
         return float(self._strategy.mean(np.asarray(metric), 1, "plateau"))
 
 

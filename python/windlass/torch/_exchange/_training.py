@@ -83,7 +83,8 @@ class Training(TrainingEvents):
 
     def on_batch(self, loader: object, batch: Batch) -> None:
         """Called before a loader yields a batch."""
-        self.scheduler_steps.is_void = self._has_stepped_on_batch = False
+        self.scheduler_steps.on_batch()
+        self._has_stepped_on_batch = False
         # PyTorch calls no hook after a step that has raised an exception.
         self.batches[loader], self.nested_steps = batch, 0
         self.steps.on_batch(batch.examples)
@@ -94,7 +95,14 @@ class Training(TrainingEvents):
         """Called when the script has left a loader, or has reached its end."""
         self.batches.pop(loader, None)
         self._unused.discard(loader)
-        self.scheduler_steps.is_void = False
+        self.scheduler_steps.on_epoch_end()
+
+    def sit_out(self) -> bool:
+        """Takes part in any exchange of a batch that the script has skipped. No worker steps on that.
+
+        Returns whether another worker was waiting for that.
+        """
+        return False
 
     def end_prefetches(self) -> None:
         """Called before the script's next epoch, or the end of its training."""
