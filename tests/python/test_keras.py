@@ -2,12 +2,12 @@
 
 import csv
 import shutil
-import sys
 from pathlib import Path
 
 import numpy as np
 import pytest
 from faults import Trial, assert_identical
+from interpreters import keras_python
 from workspace import Workspace, requires
 
 pytestmark = [pytest.mark.ci, requires("keras")]
@@ -61,7 +61,7 @@ def assert_close(found, expected, tolerance, what=""):
 @pytest.mark.parametrize("backend", [SLOW_JAX, TORCH, TENSORFLOW])
 def test_sync_matches_one_process_with_the_joined_batches(workspace, backend, workers, subtests):
     script = Path(__file__).with_name("keras_cases.py")
-    command = ["windlass", "train", "--run-dir", "run", "--workers", workers, "--", sys.executable, script]
+    command = ["windlass", "train", "--run-dir", "run", "--workers", workers, "--", keras_python(), script]
     workspace.run(*command, env={"KERAS_BACKEND": backend})
     names = sorted(file.stem.removeprefix("oracle-") for file in workspace.path.glob("oracle-*.npz"))
     assert len(names) >= 11

@@ -5,7 +5,7 @@ import sys
 import numpy as np
 import pytest
 import trainer_site
-from interpreters import torch_python
+from interpreters import python_for
 from trainer_site import assert_close, load, oracle
 from workspace import requires, until
 
@@ -15,7 +15,7 @@ pytestmark = requires("torch", "transformers", "accelerate", "lightning")
 def command(words, python=None):
     joins_itself = "plain" in words or "windlass" in words
     launcher = [] if joins_itself else ["-m", "windlass"]
-    return [*(python or [torch_python()]), *launcher, trainer_site.__file__, *words.split()]
+    return [*(python or [python_for(f"torch {words}")]), *launcher, trainer_site.__file__, *words.split()]
 
 
 def start(study, flags, scripts, described="plain 0"):

@@ -2,10 +2,10 @@
 
 import json
 import re
-import sys
 
 import numpy as np
 import pytest
+from interpreters import keras_python
 from machines import HAS_TOOLS, VMS, Network
 from studies import finish
 from test_keras import SLOW_JAX, TENSORFLOW, TORCH
@@ -70,7 +70,10 @@ model.fit(x, y, batch_size=int(os.environ.get("BATCH", 40)), epochs=3, validatio
           callbacks=[halving])
 result(model.evaluate(x, y, verbose=0))
 """
-UNEDITED = [sys.executable, "-m", "windlass", "script.py"]
+
+
+def unedited():
+    return [keras_python(), "-m", "windlass", "script.py"]
 
 
 def results(text):
@@ -81,7 +84,7 @@ def results(text):
 def test_sync_matches_one_process_for_every_kind_of_data(workspace, monkeypatch, backend):
     monkeypatch.setenv("KERAS_BACKEND", backend)
     plain = workspace.run(*workspace.write(PRELUDE + SOURCES), env={"BATCH": "64"})
-    done = workspace.run("windlass", "train", "--run-dir", "run", "--workers", 2, "--", *UNEDITED)
+    done = workspace.run("windlass", "train", "--run-dir", "run", "--workers", 2, "--", *unedited())
     assert "warning:" not in done.stderr and len(results(plain.stdout)) >= 3
     for worker in 0, 1:
         np.testing.assert_allclose(results(workspace.log(worker)), results(plain.stdout), rtol=1e-4)
@@ -92,7 +95,7 @@ def test_a_factor_equals_scaling_the_learning_rate_in_the_script(workspace, monk
     monkeypatch.setenv("KERAS_BACKEND", backend)
     script = workspace.write(PRELUDE + SHORT)
     flags = "--modes sync --workers 2 --no-baselines --lr auto --grid 30,1000 --out out".split()
-    workspace.run("windlass", "compare", *flags, "--", *UNEDITED)
+    workspace.run("windlass", "compare", *flags, "--", *unedited())
     (row,) = workspace.json("out/report.json")["modes"]
     assert (row["rate_factor"], row["rate"]) == (30, pytest.approx(0.75))
     assert [factor for factor, _ in row["tuning"]["trials"]] == [1, 30, 1000]
@@ -104,7 +107,7 @@ def test_a_factor_equals_scaling_the_learning_rate_in_the_script(workspace, monk
 @pytest.mark.parametrize("mode", ["async", "ssp", "softsync", "diloco", "fedavg", "fedbuff", "fedasync"])
 def test_every_mode_trains_each_example_once_per_epoch(workspace, mode):
     workspace.write(PRELUDE + SHORT)
-    workspace.run("windlass", "train", "--run-dir", "run", "--workers", 2, "--mode", mode, "--", *UNEDITED)
+    workspace.run("windlass", "train", "--run-dir", "run", "--workers", 2, "--mode", mode, "--", *unedited())
     assert workspace.summary()["examples"] == 240
     assert results(workspace.log(0)) == results(workspace.log(1))
 
@@ -112,9 +115,9 @@ def test_every_mode_trains_each_example_once_per_epoch(workspace, mode):
 @pytest.mark.slow
 def test_a_site_trains_like_one_process(study):
     plain = study.workspace.run(*study.workspace.write(PRELUDE + SHORT))
-    server = study.serve(f"{study.describe(*UNEDITED)} --sites 1 --rounds 3")
+    server = study.serve(f"{study.describe(*unedited())} --sites 1 --rounds 3")
     study.invite("s0")
-    finish(site := study.join("s0", "--", *UNEDITED), server)
+    finish(site := study.join("s0", "--", *unedited()), server)
     assert results(site.output) == pytest.approx(results(plain.stdout), rel=1e-4)
 
 
@@ -136,5 +139,5 @@ def test_a_script_without_pytorch_does_not_import_it(workspace):
     workspace.write("import sys, jax\nprint('imported:', 'torch' in sys.modules)")
     assert (
         "imported: False"
-        in workspace.run("windlass", "train", "--workers", 1, "--", *UNEDITED, code=None).stdout
+        in workspace.run("windlass", "train", "--workers", 1, "--", *unedited(), code=None).stdout
     )

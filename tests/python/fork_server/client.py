@@ -6,9 +6,11 @@ import signal
 import socket
 import sys
 
-# A server has imported PyTorch with one kind of emulated GPU, or with none.
-address = f"{__file__}.socket{os.environ.get('FAKEGPU', '')}"
-if not os.path.exists(address):
+# A server has imported PyTorch with one kind of emulated GPU or with none, or Keras with one backend.
+addresses = [
+    f"{__file__}.socket{os.environ.get('FAKEGPU', '')}{b}" for b in ("", os.environ.get("KERAS_BACKEND"))
+]
+if (address := next(filter(os.path.exists, addresses), None)) is None:
     os.execv(sys.executable, [sys.executable, *sys.argv[1:]])
 # The launcher signals the whole process group, so the script decides what these do.
 for number in signal.SIGINT, signal.SIGTERM:

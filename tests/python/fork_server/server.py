@@ -1,4 +1,4 @@
-"""Imports PyTorch once, and forks a process for each request of client.py, until standard input closes.
+"""Imports libraries once, and forks a process for each request of client.py, until standard input closes.
 
 A script gets its client's arguments, environment, directory, streams and process group. Its parent is not
 the launcher, and variables that are read at startup, such as PYTHONHASHSEED, keep the server's values.
@@ -79,7 +79,8 @@ def adopt(streams, environment, directory, group):
     sys.path[1:1] = filter(None, environment.get("PYTHONPATH", "").split(os.pathsep))
     # Otherwise all workers would draw the same numbers, which would hide bugs. `random` reseeds itself.
     np.random.set_bit_generator(np.random.MT19937())
-    sys.modules["torch"].seed()
+    if torch := sys.modules.get("torch"):
+        torch.seed()
 
 
 def run(arguments):
@@ -112,8 +113,7 @@ def main():
     atexit.register(skip_finalization, has_succeeded := threading.Event())
     # Collecting garbage would only slow down the imports.
     gc.disable()
-    # Every optimizer imports Dynamo.
-    for module in "torch._dynamo", *sys.argv[2:]:
+    for module in sys.argv[2:]:
         importlib.import_module(module)
     with accept(sys.argv[1]) as client:
         request, streams, *_ = socket.recv_fds(client, 1 << 18, 3)
