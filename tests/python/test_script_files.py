@@ -185,6 +185,32 @@ def test_a_command_that_hides_its_files_runs_once(workspace):
         assert results(workspace.log(worker)) == [[3, True], "x", "xx", "xxx", str(worker)]
 
 
+def test_commands_that_name_their_files_leave_what_one_process_leaves(workspace):
+    (workspace.path / "score.sh").write_text("cat $1 >> out/scores; cat $1")
+    source = """
+    shell = lambda command: subprocess.check_output(command, shell=True, text=True)
+    shell("rm -rf out")
+    shell("mkdir -p out/a/b")
+    shell("mkdir out/vocabulary")
+    shutil.rmtree("out/a")
+    shell("mkdir -p out/a/c/d")
+    open("out/a/c/d/config", "w").close()
+    for epoch in range(2):
+        train()
+        pathlib.Path("out/metric").write_text(str(epoch))
+        result(shell("sh score.sh out/metric"))
+        shell(f"mkdir epoch-{epoch}")
+        shell(f"cp out/metric epoch-{epoch}/metric")
+        result(open(f"epoch-{epoch}/metric").read())
+        shell(f"rm -r epoch-{epoch}")
+    """
+    run(workspace, source, "--workers 2")
+    directories = dict.fromkeys(["a", "a/c", "a/c/d", "vocabulary"])
+    assert tree_of(workspace) == directories | {"a/c/d/config": "", "metric": "1", "scores": "01"}
+    assert results(workspace.log(0)) == results(workspace.log(1)) == ["0", "0", "1", "1"]
+    assert "running the script again" not in workspace.log(1)
+
+
 def test_a_script_that_insists_on_a_new_directory_trains(workspace):
     source = """
     if os.path.exists("out"):

@@ -3,20 +3,26 @@
 import fnmatch
 import functools
 import glob
+import itertools
 import os
 import re
+import stat
 import subprocess
 import sys
+from collections.abc import Iterator
 from typing import Any
 
 from .._sources import is_user_file
 from ._calls import Calls
 from ._patching import Function, patch
+from ._paths import status_of
 from ._view import View
 
 # A word of a shell command, with the operator that redirects output to it.
 _WORD = re.compile(r"""(>\s*["']?)?([^\s"'<>|&;()=`]+)""")
 _FILE_NAME = re.compile(r"[\w.-]+\.[A-Za-z]\w*")
+# `named_entries` looks at this many entries of a directory tree.
+_ENTRIES_MAX = 1000
 
 
 def install(calls: Calls) -> None:
@@ -35,9 +41,28 @@ def _run(calls: Calls, position: int, keyword: str, function: Function, *args: A
     return function(*args[:position], command, *args[position + 1 :], **kwargs)
 
 
-def names_copies(calls: Calls, command: Any, directory: Any) -> bool:
-    """Whether a command, or the directory that it is run in, names results of the script."""
-    return _redirect(calls, command, directory) is not None
+def named_entries(command: Any, directory: str) -> dict[str, Any]:
+    """Returns the state of the real entries that a command's words name, and of what is in them."""
+    arguments = command if isinstance(command, list | tuple) else [command]
+    words = {found[2] for argument in arguments for found in _WORD.finditer(os.fsdecode(argument))}
+    roots = {
+        os.path.normpath(path)
+        for word in words
+        for path in glob.glob(os.path.join(glob.escape(directory), word))
+    }
+    inside = {root for root in roots if not f"{directory}/".startswith(f"{root.rstrip('/')}/")}
+    return {path: _state(path) for root in inside for path in itertools.islice(_walk(root), _ENTRIES_MAX)}
+
+
+def _walk(root: str) -> Iterator[str]:
+    yield root
+    for directory, *names in () if os.path.islink(root) else os.walk(root):
+        yield from (f"{directory}/{name}" for group in names for name in group)
+
+
+def _state(path: str) -> Any:
+    status = status_of(path)
+    return status and (stat.S_ISDIR(status.st_mode) or (status.st_ino, status.st_size, status.st_ctime_ns))
 
 
 def _redirect(calls: Calls, command: Any, directory: Any) -> tuple[Any, Any] | None:
@@ -105,6 +130,8 @@ class _Rewriter:
 
     def _copy_of(self, path: str, is_output: bool) -> str | None:
         view = self._view
+        if view.has_removed_parent(path):
+            return view.copy_path(path)
         parent, entry = view.find(os.path.dirname(path), follows=True), view.find(path, follows=False)
         entries = [entry]
         if glob.has_magic(name := os.path.basename(path)):

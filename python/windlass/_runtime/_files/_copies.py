@@ -87,9 +87,11 @@ class Copies:
 
     def make_room(self) -> None:
         """Drops the oldest copies that exceed the limits. Call this before a file is written."""
-        if (began := time.monotonic()) < self._next_search:
+        if time.monotonic() < self._next_search:
             return
+        began = time.thread_time()
         files = sorted(self._large_files(), key=lambda file: file[1].st_mtime_ns)
+        self._next_search = time.monotonic() + (time.thread_time() - began) / _SEARCH_FRACTION
         total = sum(status.st_size for _, status in files)
         share = (shutil.disk_usage(self.root).free + total) // self._workers
         # A copy that rank 0 has no counterpart of is lost when it is dropped, so that is the last resort.
@@ -102,7 +104,6 @@ class Copies:
                     self.add_placeholder(path, status, _DROPPED)
                     files.remove((path, status))
                     total -= status.st_size
-        self._next_search = began + (time.monotonic() - began) / _SEARCH_FRACTION
 
     def _large_files(self) -> list[tuple[str, os.stat_result]]:
         paths = (f"{directory}/{name}" for directory, _, names in os.walk(self.root) for name in names)

@@ -12,6 +12,7 @@ import socket
 import stat
 import time
 from collections import defaultdict
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -37,6 +38,8 @@ class Outcome(NamedTuple):
     status: int
     stdout: str | bytes | None = None
     stderr: str | bytes | None = None
+    # The entries that it has changed among those that its words name, and whether it has created each.
+    changes: Mapping[str, bool] = {}
 
 
 class Recorder:

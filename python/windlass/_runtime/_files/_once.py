@@ -1,6 +1,7 @@
 """Runs a command such as `bash prepare.sh` once per node, because its files cannot be redirected.
 
-The node's first worker runs it, and adds the result to its journal. The others take that result.
+The node's first worker runs it, and adds the result to its journal. The others take that result, unless the
+command changes what its words name. They then run it on their copies, which `_commands` arranges.
 """
 
 import functools
@@ -13,7 +14,7 @@ from collections.abc import Callable
 from typing import Any
 
 from ._calls import Calls
-from ._commands import names_copies, script_line
+from ._commands import named_entries, script_line
 from ._journal import Outcome, Recorder
 from ._patching import Function, patch
 from ._view import View
@@ -51,7 +52,7 @@ class Once:
             return Outcome(done.returncode, done.stdout, done.stderr)
 
         command = args[0] if args else kwargs.get("args", ())
-        completed = subprocess.CompletedProcess(command, *self._outcome(command, kwargs, run))
+        completed = subprocess.CompletedProcess(command, *self._outcome(command, kwargs, run)[:3])
         if check:
             completed.check_returncode()
         return completed
@@ -66,13 +67,38 @@ class Once:
         name, view, outcome = f"{digest} {self._counts[digest]}", self._calls.view, None
         self._record(name, is_running=True)
         try:
-            if view is not None and not names_copies(self._calls, command, options.get("cwd")):
-                outcome = self._await_first(view, name, line)
-            outcome = outcome or run()
+            if view is not None and (first := self._await_first(view, name, line)) is not None:
+                outcome = self._adopt(view, first)
+            outcome = outcome or self._run(command, options.get("cwd"), run)
         finally:
             size = 0 if outcome is None else len(outcome.stdout or "") + len(outcome.stderr or "")
             self._record(name, is_running=False, outcome=outcome if size <= _OUTPUT_BYTES_MAX else None)
         return outcome
+
+    def _adopt(self, view: View, first: Outcome) -> Outcome | None:
+        """Returns the first worker's outcome if it serves this one too, and otherwise prepares to run."""
+        with self._calls.inside():
+            # After the setup, the first worker may have gone on to change the entries again.
+            sees_changes = view.turn.is_in_setup and not view.snapshot.is_original
+            if not any(view.hides(path) or not sees_changes for path in first.changes):
+                return first
+            for path in sorted(path for path, is_created in first.changes.items() if is_created):
+                view.take_as_missing(path)
+        return None
+
+    def _run(self, command: Any, directory: Any, run: Callable[[], Outcome]) -> Outcome:
+        if self._recorder is None:
+            return run()
+        absolute = self._calls.absolute(directory or ".") or "/"
+
+        def entries() -> dict[str, Any]:
+            with self._calls.inside():
+                return named_entries(command, os.path.realpath(absolute))
+
+        before, outcome, after = entries(), run(), entries()
+        return outcome._replace(
+            changes={path: path not in before for path, _ in before.items() ^ after.items()}
+        )
 
     def _applies(self, options: dict[str, Any]) -> bool:
         """A command that gets input from its worker, or writes to a file of that, is the worker's own."""
@@ -87,6 +113,8 @@ class Once:
 
     def _await_first(self, view: View, name: str, line: tuple[str, int]) -> Outcome | None:
         """Returns the outcome that the node's first worker has had, or None if this one has to run it."""
+        with self._calls.inside():
+            view.turn.wait()
         is_patient = not view.turn.is_in_setup and line not in self._own_lines
         deadline = time.monotonic() + _PATIENCE_SECONDS * is_patient
         while True:

@@ -11,6 +11,7 @@ import os
 import shutil
 import stat
 from collections.abc import Iterator
+from pathlib import PurePath
 from typing import NamedTuple
 
 from ..._state._random import is_in_loader_process
@@ -183,13 +184,34 @@ class View:
         is_copied = entry.path in self._taken or os.path.lexists(self._copies.root + entry.path)
         return not entry.is_shared and (is_recorded or is_copied)
 
+    def hides(self, path: str) -> bool:
+        """Whether this worker does not see the real entry, because of what it or rank 0 has changed."""
+        is_own = path in self._taken or os.path.lexists(self.copy_path(path))
+        return is_own or path in self.snapshot.records or self.has_removed_parent(path)
+
+    def has_removed_parent(self, path: str) -> bool:
+        """Whether this worker has removed a directory above the entry."""
+        parents = map(str, PurePath(path).parents)
+        return any(p in self._taken and not os.path.lexists(self.copy_path(p)) for p in parents)
+
+    def copy_path(self, path: str) -> str:
+        """Returns where the copy of an entry would be."""
+        return self._copies.root + path
+
+    def take_as_missing(self, path: str) -> None:
+        """Hides a real entry that this worker is about to create too."""
+        if not self.hides(path):
+            self._take(Entry(path, path, None))
+
     def has_skipped_setup(self) -> bool:
         """Whether a first worker's setup has left a file that this worker has not written too."""
         return any(path not in self._taken and os.path.isfile(path) for path in self.snapshot.before_setup)
 
     def is_redirected(self, path: str) -> bool:
-        """Whether this worker has written a file or directory that is missing among the real ones."""
+        """Whether a file or directory exists either for this worker or among the real ones, but not both."""
         if path.startswith(self._copies.root):
+            return True
+        if os.path.lexists(path) and self.hides(path) and not os.path.lexists(self.copy_path(path)):
             return True
         paths = path, os.path.dirname(path)
         return any(os.path.lexists(self._copies.root + p) and not os.path.lexists(p) for p in paths)
