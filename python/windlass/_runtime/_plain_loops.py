@@ -56,7 +56,7 @@ def length_of_training() -> Length:
     steps = _counters(ast.walk(inner[-1][0]))
     if not all(_counts_epochs(loop, steps) for loop, _ in outer):
         return Length.UNKNOWN
-    may_leave = any(_may_leave(loop, _assigned(loop)) for loop, _ in inner)
+    may_leave = any(_may_leave(loop, _assigned(loop), frame) for loop, frame in inner)
     return Length.EPOCHS_OR_STEPS if may_leave else Length.EPOCHS
 
 
@@ -102,7 +102,7 @@ def _is_exit(node: ast.AST) -> bool:
     return isinstance(node, ast.Break | ast.Return) or isinstance(node, ast.Expr) and _calls(node, _EXITS)
 
 
-def _may_leave(node: ast.AST, assigned: set[str]) -> bool:
+def _may_leave(node: ast.AST, assigned: set[str], frame: FrameType) -> bool:
     """Whether a statement may leave its loop, other than for an option such as a dry run, or for a NaN."""
     if _is_exit(node):
         return True
@@ -110,9 +110,25 @@ def _may_leave(node: ast.AST, assigned: set[str]) -> bool:
     if isinstance(node, ast.If):
         is_option = isinstance(node.test, ast.Name | ast.Attribute) and ast.unparse(node.test) not in assigned
         has_comparison = any(isinstance(part, ast.Compare) for part in ast.walk(node.test))
-        if is_option or _calls(node.test, _NAN_TESTS) and not has_comparison:
+        is_nan_test = _calls(node.test, _NAN_TESTS) and not has_comparison
+        if is_option or is_nan_test or _is_turned_off(node.test, assigned, frame):
             children = node.orelse
-    return any(_may_leave(child, assigned) for child in children)
+    return any(_may_leave(child, assigned, frame) for child in children)
+
+
+def _is_turned_off(test: ast.expr, assigned: set[str], frame: FrameType) -> bool:
+    """Whether a test such as `max_steps and step >= max_steps` begins with an option that is false."""
+    if not (isinstance(test, ast.BoolOp) and isinstance(test.op, ast.And)):
+        return False
+    option, *others = test.values
+    operands = [node for node in ast.walk(option) if isinstance(node, ast.Name | ast.Attribute)]
+    # A counter, which a called function may change, would not also be the limit.
+    limits = {ast.unparse(c) for o in others if isinstance(o, ast.Compare) for c in o.comparators}
+    is_limit = any(ast.unparse(node) in limits - assigned for node in operands)
+    if is_limit and not any(isinstance(node, ast.Call | ast.NamedExpr) for node in ast.walk(option)):
+        with contextlib.suppress(Exception):
+            return not eval(ast.unparse(option), frame.f_globals, dict(frame.f_locals))
+    return False
 
 
 def _calls(tree: ast.AST, names: tuple[str, ...]) -> bool:
