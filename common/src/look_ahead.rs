@@ -59,6 +59,17 @@ pub struct LookAhead {
     growth: f64,
 }
 
+/// How to correct one step: the worker pushes `factor step - previous_lead previous`.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Correction {
+    /// The multiple of the step.
+    pub factor: f32,
+    /// The multiple of the previous step by which the servers are ahead.
+    pub previous_lead: f32,
+    /// The multiple of this step by which they will be, or `None` if the step need not be remembered.
+    pub lead: Option<f32>,
+}
+
 impl Default for LookAhead {
     fn default() -> Self {
         Self::new(1)
@@ -138,6 +149,31 @@ impl LookAhead {
         squares.iter().sum::<f64>().sqrt()
     }
 
+    /// Decides how to correct a step whose elements the caller has, for example on a GPU. If the result has a `lead`,
+    /// the caller must retain the step, and pass its sums to [`record`](Self::record).
+    pub fn plan(&mut self, steps: u64, momentum: Option<f64>) -> Correction {
+        if !self.is_active(momentum) {
+            return Correction { factor: self.local_steps.recip() as f32, previous_lead: 0.0, lead: None };
+        }
+        let strength = (momentum.unwrap_or(self.mean_cosine) / FULL_MOMENTUM).clamp(0.0, 1.0).powi(2);
+        let full = self.workers.sqrt().recip();
+        let ramp = (full + steps as f64 / RAMP_STEPS).min(1.0);
+        let scale = (libm::pow(full * ramp, strength) * libm::exp(self.growth)).min(1.0) / self.local_steps;
+        // The cosine of this step is known only after the pass, so that of the step before stands in for it.
+        let lead = LEAD_STEPS * strength * self.cosine.max(0.0) * scale / self.local_steps;
+        Correction { factor: (scale + lead) as f32, previous_lead: self.lead, lead: Some(lead as f32) }
+    }
+
+    /// Completes a correction, given the dot products of the step with the previous one and with itself.
+    pub fn record(&mut self, correction: Correction, (product, square): (f64, f64), momentum: Option<f64>) {
+        let Some(lead) = correction.lead else { return };
+        let norms = square.sqrt() * self.previous_norm;
+        (self.lead, self.previous_norm) = (lead, square.sqrt());
+        if norms.is_normal() {
+            self.observe(product / norms, momentum);
+        }
+    }
+
     fn divide_by_local_steps(&self, update: &mut [f32]) {
         if self.local_steps > 1.0 {
             let factor = self.local_steps.recip() as f32;
@@ -166,28 +202,18 @@ impl LookAhead {
             (self.spans, self.previous) = (spans.to_vec(), vec![0.0; spans.iter().map(Range::len).sum()]);
             self.forget_step();
         }
-        let strength = (momentum.unwrap_or(self.mean_cosine) / FULL_MOMENTUM).clamp(0.0, 1.0).powi(2);
-        let full = self.workers.sqrt().recip();
-        let ramp = (full + steps as f64 / RAMP_STEPS).min(1.0);
-        let scale = (libm::pow(full * ramp, strength) * libm::exp(self.growth)).min(1.0) / self.local_steps;
-        // The cosine of this step is known only after the pass, so that of the step before stands in for it.
-        let lead = LEAD_STEPS * strength * self.cosine.max(0.0) * scale / self.local_steps;
-
+        let correction = self.plan(steps, momentum);
         let (mut rest, mut product, mut square) = (&mut self.previous[..], 0.0, 0.0);
         for (index, span) in spans.iter().enumerate() {
             let mut sums = [[0.0; LANES]; 2];
             for (number, block) in update[span.clone()].chunks_mut(BLOCK_ELEMENTS).enumerate() {
                 let previous = rest.split_off_mut(..block.len()).expect("it is as long as the spans");
                 fill(index, number * BLOCK_ELEMENTS, block);
-                sums = combine(block, previous, (scale + lead) as f32, self.lead, sums);
+                sums = combine(block, previous, correction.factor, correction.previous_lead, sums);
             }
             (product, square) = (product + sums[0].iter().sum::<f64>(), square + sums[1].iter().sum::<f64>());
         }
-        let norms = square.sqrt() * self.previous_norm;
-        (self.lead, self.previous_norm) = (lead as f32, square.sqrt());
-        if norms.is_normal() {
-            self.observe(product / norms, momentum);
-        }
+        self.record(correction, (product, square), momentum);
     }
 
     fn observe(&mut self, cosine: f64, momentum: Option<f64>) {

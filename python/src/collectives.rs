@@ -18,6 +18,9 @@ use crate::statistics::Joined;
 /// Bytes by rank, with `None` for a worker that has none.
 pub(crate) type ByRank<'py> = Vec<Option<Bound<'py, PyBytes>>>;
 
+/// Gradients in one flat array, and their lengths.
+type Bucket<'py> = (PyReadwriteArray1<'py, f32>, Vec<usize>);
+
 #[pymethods]
 impl Client {
     /// A handle to a group of these workers, whose calls fail if one of them has exited.
@@ -90,8 +93,8 @@ impl Client {
     }
 
     /// Exchanges the next gradients in the background. They must not be touched until `finish_reduce` has returned.
-    fn send_gradients(&self, py: Python<'_>, pieces: Vec<PyReadwriteArray1<'_, f32>>) -> PyResult<()> {
-        let pieces = lend(pieces)?;
+    fn send_gradients(&self, py: Python<'_>, buckets: Vec<Bucket<'_>>) -> PyResult<()> {
+        let pieces = lend(buckets)?;
         self.call_in_reduce(py, |Joined { reduce, client, .. }| {
             reduce.as_mut().ok_or(ClientError::Interrupted)?.0.send(client, pieces)
         })
@@ -101,10 +104,10 @@ impl Client {
     fn finish_reduce<'py>(
         &self,
         py: Python<'py>,
-        pieces: Vec<PyReadwriteArray1<'_, f32>>,
+        buckets: Vec<Bucket<'_>>,
         note: &[u8],
     ) -> PyResult<((ByRank<'py>, u8), bool)> {
-        let pieces = lend(pieces)?;
+        let pieces = lend(buckets)?;
         let gathered = self.call_in_reduce(py, |joined| {
             let (reduce, work) = joined.reduce.take().ok_or(ClientError::Interrupted)?;
             joined.wait(&self.pace, work, |client| reduce.finish(client, pieces, note))
@@ -158,6 +161,10 @@ fn precisions_of(dtypes: &[PyBackedStr]) -> Vec<Precision> {
     dtypes.iter().map(|name| Precision::of_dtype(name)).collect()
 }
 
-fn lend(pieces: Vec<PyReadwriteArray1<'_, f32>>) -> PyResult<Vec<Piece>> {
-    pieces.into_iter().map(|piece| Ok(Box::new(LentMut::new(piece)?) as Piece)).collect()
+fn lend(buckets: Vec<Bucket<'_>>) -> PyResult<Vec<Piece>> {
+    let mut pieces = Vec::new();
+    for (flat, lengths) in buckets {
+        pieces.extend(LentMut::split(flat, &lengths)?.into_iter().map(|part| Box::new(part) as Piece));
+    }
+    Ok(pieces)
 }

@@ -3,8 +3,10 @@
 #![allow(unsafe_code, reason = "copying each gradient would take another model's worth of memory per worker")]
 
 use std::ptr::NonNull;
+use std::sync::Arc;
 
 use numpy::{PyArray1, PyReadonlyArray1, PyReadwriteArray1};
+use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 
 /// A contiguous array that is kept alive.
@@ -13,19 +15,27 @@ use pyo3::prelude::*;
 /// not to touch the array while Rust has it. Only `windlass` itself passes arrays here.
 struct Lent {
     elements: NonNull<[f32]>,
-    _array: Py<PyArray1<f32>>,
+    _array: Arc<Py<PyArray1<f32>>>,
 }
 
 // SAFETY: The memory belongs to the array, not to a thread, and `Py` may be dropped on any thread.
 unsafe impl Send for Lent {}
 
-/// An array that Python neither reads nor writes until the call that got it has finished.
+/// A part of an array that Python neither reads nor writes until the call that got it has finished.
 pub(crate) struct LentMut(Lent);
 
 impl LentMut {
-    pub(crate) fn new(mut array: PyReadwriteArray1<'_, f32>) -> PyResult<Self> {
-        let elements = NonNull::from(array.as_slice_mut()?);
-        Ok(Self(Lent { elements, _array: (**array).clone().unbind() }))
+    /// Splits an array into consecutive parts of these lengths.
+    pub(crate) fn split(mut array: PyReadwriteArray1<'_, f32>, lengths: &[usize]) -> PyResult<Vec<Self>> {
+        let owner = Arc::new((**array).clone().unbind());
+        let mut rest = array.as_slice_mut()?;
+        let part = |&length: &usize| {
+            let part = rest
+                .split_off_mut(..length)
+                .ok_or_else(|| PyValueError::new_err("the array is too short"))?;
+            Ok(Self(Lent { elements: NonNull::from(part), _array: Arc::clone(&owner) }))
+        };
+        lengths.iter().map(part).collect()
     }
 }
 
@@ -44,7 +54,7 @@ pub(crate) struct LentBytes(Lent);
 impl LentBytes {
     pub(crate) fn new(array: &PyReadonlyArray1<'_, f32>) -> PyResult<Self> {
         let elements = NonNull::from(array.as_slice()?);
-        Ok(Self(Lent { elements, _array: (**array).clone().unbind() }))
+        Ok(Self(Lent { elements, _array: Arc::new((**array).clone().unbind()) }))
     }
 }
 

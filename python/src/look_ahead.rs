@@ -2,6 +2,7 @@
 
 use numpy::{PyReadonlyArray1, PyReadwriteArray1};
 use pyo3::prelude::*;
+use windlass_common::look_ahead::Correction;
 
 use crate::client::Client;
 
@@ -30,6 +31,18 @@ impl LookAhead {
         let spans =
             Vec::from_iter(starts.iter().zip(&stepped).map(|(&start, array)| start..start + array.len()));
         Ok(py.detach(|| self.0.subtract_and_correct(update, (base, &stepped), &spans, (steps, momentum))))
+    }
+
+    /// Returns the multiples of the step and of the previous one for a correction on a device, and any new lead.
+    fn plan(&mut self, steps: u64, momentum: Option<f64>) -> (f32, f32, Option<f32>) {
+        let Correction { factor, previous_lead, lead } = self.0.plan(steps, momentum);
+        (factor, previous_lead, lead)
+    }
+
+    /// Completes that correction with the dot products of the step with the previous one and with itself.
+    fn record(&mut self, planned: (f32, f32, Option<f32>), sums: (f64, f64), momentum: Option<f64>) {
+        let (factor, previous_lead, lead) = planned;
+        self.0.record(Correction { factor, previous_lead, lead }, sums, momentum);
     }
 
     /// Forgets the previous step, because the servers' parameters have been replaced.

@@ -147,7 +147,7 @@ class Run:
     @property
     def step(self) -> int:
         """The run's step as of the last synchronization."""
-        return int(getattr(self._strategy, "step", 0))
+        return self._strategy.pusher.step if isinstance(self._strategy, Updates | Gradients) else 0
 
     @property
     def is_over(self) -> bool:

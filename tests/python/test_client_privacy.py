@@ -324,7 +324,7 @@ def test_a_script_changes_the_model_only_through_its_updates(workspace, flags, r
         ("windlass.join(dict(running_var=[1.0]))", "", QUIET, "running statistics"),
         ("windlass.join(dict(moving_variance=[1.0]))", "", QUIET, "running statistics"),
         (
-            "windlass.join(dict(w=[1.0]))._strategy._push([np.ones(1, 'f4')], 1, None, lr=9)",
+            "windlass.join(dict(w=[1.0]))._strategy.pusher.push([np.ones(1, 'f4')], 1, None, lr=9)",
             "",
             QUIET,
             "cannot set the learning rate",

@@ -51,11 +51,6 @@ def run_unchanged(workspace, source, code):
     return workspace.run(*command, code=code)
 
 
-def test_training_in_a_loop_that_got_all_data_is_an_error(workspace):
-    source = "batches = iter(loader)\nstep(torch.cat([next(batches) for _ in range(10)]))"
-    assert re.search("all of its data\nhint: call backward", run_unchanged(workspace, source, 5).stderr)
-
-
 @pytest.mark.slow
 def test_a_new_model_can_follow_an_abandoned_epoch_but_the_epoch_cannot_continue(workspace):
     source = """

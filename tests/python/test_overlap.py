@@ -146,7 +146,7 @@ def test_a_hook_that_always_reads_a_gradient_turns_overlap_off(workspace):
 
 @pytest.mark.slow
 def test_an_unused_parameter_does_not_hold_back_the_others(workspace):
-    loop = LOOP.replace("optimizer =", "last.unused = nn.Parameter(torch.ones(3))\noptimizer =")
+    loop = LOOP.replace("optimizer =", "last.unused = nn.Parameter(torch.ones(1 << 17))\noptimizer =")
     workspace.train(
         loop + WATCHED.format(seconds=30, gradient=UNNOTICED) + "assert last.unused.grad is None",
         "--workers 2",

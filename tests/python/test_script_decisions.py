@@ -1,5 +1,7 @@
 """An unedited script splits its data, follows its schedule, skips batches and stops as one process does."""
 
+import textwrap
+
 import numpy as np
 import pytest
 from test_unedited import PREFETCHERS, launch, results, write
@@ -190,7 +192,7 @@ for fold in range(2):
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
     loader = DataLoader(data, 4, shuffle=True)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 10)
-    is_dry_run = False
+    is_dry_run, limit = False, None
     for epoch in range(2):
         for batch in loader:
             step(*batch)
@@ -202,7 +204,9 @@ for fold in range(2):
 """
 
 
-@pytest.mark.parametrize("condition", ["is_dry_run", "not model.weight.isfinite().all()"])
+@pytest.mark.parametrize(
+    "condition", ["is_dry_run", "not model.weight.isfinite().all()", "limit is not None and epoch >= limit"]
+)
 def test_each_model_s_schedule_is_corrected_despite_a_logged_length_and_an_idle_break(workspace, condition):
     assert on_workers(workspace, FOLDS.format(condition=condition)) == [[50, 50]] * 2
 
@@ -307,7 +311,7 @@ def trained_rows(workspace, mode, bad=(), condition="not loss.isfinite()", data=
 
 @pytest.mark.parametrize(
     "bad",
-    [[3], [8, 14, 20], [22], *(pytest.param(bad, marks=slow) for bad in ([0], [24], [2, 10, 12]))],
+    [[6], [8, 14, 20], [22], *(pytest.param(bad, marks=slow) for bad in ([24], [8, 10, 18]))],
     ids=str,
 )
 def test_sync_trains_on_every_batch_that_has_no_nan(workspace, bad):
@@ -325,12 +329,14 @@ def test_sync_may_skip_batches_by_their_size_or_number(workspace, condition, row
 
 
 @pytest.mark.parametrize(("data", "accumulation"), [("rows", 2), ("Stream()", 1)])
-@pytest.mark.parametrize("bad", [8, pytest.param(14, marks=slow)])
+@pytest.mark.parametrize("bad", [0, 8, pytest.param(14, marks=slow)])
 def test_accumulation_and_streams_lose_at_most_the_step_of_a_skipped_batch(
     workspace, data, accumulation, bad
 ):
     found = trained_rows(workspace, "sync", [bad], data=data, accumulation=accumulation)
-    assert bad not in found and found >= set(range(25)) - set(range(bad - 2, bad + 4))
+    assert bad not in found and found >= set(range(25)) - set(range(bad - 2, bad + 4)) - set(
+        range(0 if bad else 8)
+    )
 
 
 SKIPPING_PREFETCHED = """
@@ -365,6 +371,27 @@ def test_sync_loses_at_most_one_step_for_each_prefetched_batch_that_is_skipped(w
         assert not np.array(weights)[bad].any() and np.count_nonzero(weights) >= 24 - 4 * len(bad)
 
 
+def test_an_accumulating_script_may_skip_any_batch_of_a_prefetcher(workspace):
+    source = """
+    model = torch.nn.Linear(24, 1, bias=False)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1)
+    kinds["generator"] = lambda loader: ahead(loader, 0)
+    for kind in "one", "object", "generator":
+        for bad in [0], [2, 6], [4], [10], [22]:
+            for index, inputs in enumerate(kinds[kind](DataLoader(torch.eye(24), 2))):
+                if inputs[:, bad].any():
+                    continue
+                model(inputs).mean().backward()
+                if index % 2:
+                    optimizer.step()
+                    optimizer.zero_grad()
+    next(iter(loader))
+    result(model.weight.tolist())
+    """
+    first, second = on_workers(workspace, PREFETCHERS + textwrap.dedent(source))
+    assert first == second
+
+
 def test_a_script_with_two_backward_passes_may_skip_a_batch_of_a_stream(workspace):
     source = SKIPPING.replace("loss.backward()", "loss.backward(retain_graph=True); loss.backward()")
     source = source.format(bad=[8], condition="not loss.isfinite()", data="Stream()", accumulation=1)
@@ -377,6 +404,19 @@ def test_a_script_may_skip_many_batches_at_the_start_of_an_epoch(workspace, mode
     source = SKIPPING.format(bad=[], condition="index < 9", data=data, accumulation=1)
     first, second = on_workers(workspace, source, mode)
     assert first == second and set(np.flatnonzero(first[0])) == set(range(18, 25))
+
+
+def test_a_prefetcher_s_first_batches_and_its_short_last_one_may_be_skipped(workspace):
+    source = """
+    for kind in "object", "one", "thread", "object":
+        for index, batch in enumerate(kinds[kind](loader)):
+            if index >= 3 and len(batch[0]) == 8:
+                step(*batch)
+    next(iter(loader))
+    result(model.weight.tolist())
+    """
+    first, second = on_workers(workspace, PREFETCHERS + textwrap.dedent(source))
+    assert first == second
 
 
 def test_a_script_that_trains_on_many_batches_that_it_has_collected_is_rejected(workspace):

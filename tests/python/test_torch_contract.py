@@ -104,8 +104,29 @@ def test_a_tensor_on_apple_s_gpu_is_copied_without_streams():
 
     tensor = torch.ones(2, device="cpu").as_subclass(OnMps)
     _transfer.upload([tensor], [torch.zeros(2, device="cpu")])
-    _transfer.mark_ready(tensor)
+    _transfer.Producers(tensor).mark_ready()
     assert _transfer.Handover([tensor]).run(_transfer.download, [tensor])[0].tolist() == [0, 0]
+
+
+def test_tensors_are_joined_and_filled_at_once_under_any_autocast():
+    tensors = [torch.arange(6.0).view(2, 3).T.half(), torch.tensor(6.0).half()]
+    with torch.autocast("cpu"):
+        flat = _compat.flattened(tensors)
+        assert flat.tolist() == [0, 3, 1, 4, 2, 5, 6] and _compat.concatenated([flat]).equal(flat)
+    _compat.copy_each(tensors, _compat.unflattened(2 * flat.float(), tensors))
+    assert _compat.flattened(tensors).equal(2 * flat)
+    assert _compat.flattened([flat]).data_ptr() == flat.data_ptr()
+
+
+def test_the_entries_of_a_module_are_listed_unless_it_keeps_them_in_its_own_way():
+    class Hiding(torch.nn.Module):
+        def named_parameters(self, *_, **__):
+            return iter(())
+
+    inner = torch.nn.BatchNorm1d(1)
+    entries = _compat.entry_lister([torch.nn.Sequential(inner)])()
+    assert {id(inner), id(inner.weight), id(inner.running_mean)} <= set(map(id, entries))
+    assert _compat.entry_lister([Hiding()]) is None
 
 
 def test_a_tensor_owns_its_memory_unless_it_has_a_view():
@@ -115,12 +136,12 @@ def test_a_tensor_owns_its_memory_unless_it_has_a_view():
     assert not _compat.owns_memory(tensor) and not _compat.owns_memory(view)
 
 
-def test_gradient_hooks_are_seen_and_assumed_if_they_cannot_be():
+def test_gradient_hooks_are_counted_if_they_can_be():
     parameter = nn.Parameter(torch.ones(2))
     with parameter.register_post_accumulate_grad_hook(print):
-        assert _compat.may_have_gradient_hooks(parameter)
-    assert not _compat.may_have_gradient_hooks(parameter)
-    assert _compat.may_have_gradient_hooks(object())
+        assert _compat.gradient_hook_count([parameter, torch.ones(1)]) == 1
+    assert _compat.gradient_hook_count([parameter]) == 0
+    assert _compat.gradient_hook_count([object()]) is None
 
 
 def test_a_nested_backward_pass_has_its_own_id():

@@ -1,5 +1,7 @@
 """A model on a GPU trains correctly, and its steps stay within their budgets of waits and downloads."""
 
+import shutil
+
 import gpus
 import pytest
 
@@ -61,9 +63,9 @@ if windlass.torch.finish(model):
 EXACT = """
 import copy, sys, torch, windlass.torch
 from torch import nn
-from windlass.torch import _transfer
+from windlass.torch import _buckets
 
-_transfer._BUCKET_BYTES = 1 << 18
+_buckets.DEVICE_BYTES = 1 << 18
 torch.manual_seed(0)
 
 class Model(nn.ModuleList):
@@ -91,6 +93,75 @@ windlass.torch.finish(model)
 torch.testing.assert_close(model.cpu().state_dict(), reference.state_dict(), atol=1e-6, rtol=0)
 """
 
+# 120 small parameters, 90 statistics and counts, and a constant.
+MANY = """
+import json, sys, fakegpu, torch, windlass.torch
+from torch import nn
+from windlass._strategies.local_state import LocalState
+
+# These depend on the time.
+LocalState.is_snapshot_due = False
+torch.manual_seed(0)
+model = nn.Sequential(*(m for _ in range(30) for m in (nn.Linear(96, 96), nn.BatchNorm1d(96))))
+model.register_buffer("mask", torch.ones(200, 200))
+model.to("cuda", getattr(torch, sys.argv[1]))
+size, x = sum(p.nbytes for p in model.parameters()), torch.randn(8, 96).to(model.mask) + windlass.rank()
+optimizer = torch.optim.SGD(model.parameters(), 1e-9, momentum=0.9)
+windlass.torch.join(model, optimizer)
+for step in windlass.steps(15):
+    if step == 10:
+        before = fakegpu.counters()
+    if step == 14:
+        used = fakegpu.counters() - before
+    optimizer.zero_grad()
+    model(x).square().mean().backward()
+    optimizer.step()
+if windlass.torch.finish(model):
+    json.dump({k: n / (size if "bytes" in k else 1) for k, n in used.items()}, open("used.json", "w"))
+"""
+
+TWINS = """
+import numpy as np, torch, windlass.torch
+from torch import nn
+from windlass._session import session
+from windlass._state._layout import FlatLayout
+from windlass._state._packer import Correction, Packer
+from windlass.torch import _buckets
+from windlass.torch._model._packer import DevicePacker
+from windlass.torch._model._replica import TorchReplica
+
+_buckets.DEVICE_BYTES = 4096
+windlass.torch.join(joined := nn.Linear(1, 1), torch.optim.SGD(joined.parameters()))
+torch.manual_seed(0)
+tensors = [torch.randn(shape) for shape in [(3,), (), (40, 50), (7,), (5,), (0, 2), (9, 4), (11,), (6,)]]
+tensors[4], tensors[6], tensors[8] = tensors[4].bfloat16(), tensors[6].T, tensors[8].cfloat()
+model = nn.ParameterList(tensors).cuda()
+replica = TorchReplica([model], [])
+layout = FlatLayout(replica.outline().values())
+indices = {name: index for index, name in enumerate(replica.outline()) if index != 3}
+device, host = DevicePacker(replica, layout, indices), Packer(replica, layout, indices)
+looks, updates = [session.current.client.look_ahead() for _ in "ab"], np.zeros((2, layout.size), np.float32)
+trend = [torch.randn_like(p) for p in model]
+for step in range(40):
+    device.write(np.random.default_rng(step).normal(size=layout.size).astype(np.float32))
+    base = host.read_into(np.zeros(layout.size, np.float32))
+    if step % 7 == 0:
+        device.forget_base()
+    if step in (11, 13):
+        model.to("cpu" if step == 11 else "cuda")
+    if step == 20:
+        [look.forget_step() for look in looks]
+    for parameter, direction in zip(model, trend):
+        parameter.data += (direction + torch.randn_like(direction) / 2).to(parameter.device)
+    momentum = 0.0 if 25 < step < 30 else 0.5 if step > 5 else None
+    twins = zip((device, host), updates, looks)
+    norms = [it.subtract(update, base, Correction(look, step, momentum)) for it, update, look in twins]
+    np.testing.assert_allclose(*updates, atol=2e-5, err_msg=f"step {step}")
+    np.testing.assert_allclose(*norms, rtol=1e-5)
+    uncorrected = base - host.read_into(np.zeros_like(base))
+    assert np.array_equal(updates[1], uncorrected) == (26 < step < 30), step
+"""
+
 EDITING = """
 import torch, windlass.torch
 model = torch.nn.Linear(3, 3).cuda()
@@ -108,6 +179,7 @@ def train(workspace, source, flags, *arguments, count=1, code=0, **variables):
     return workspace.run(*command, *arguments, env=gpus.environment(count) | variables, code=code)
 
 
+@pytest.mark.slow
 @gpus.emulated_only
 @pytest.mark.parametrize(
     ("flags", "waits", "models"),
@@ -127,6 +199,47 @@ def test_resnet_18_stays_within_its_budget(workspace, flags, waits, models):
     assert join["models"] < 1.01 and first["models"] < models + 0.01
     for step in later:
         assert step["waits"] <= waits and step["models"] <= models and step["in backward"] == 0
+
+
+@gpus.emulated_only
+@pytest.mark.parametrize(
+    ("flags", "dtype", "exchanges", "models"),
+    [
+        ("", "float32", 4, 1.06),
+        ("", "bfloat16", 4, 1.1),
+        ("--mode async", "float32", 4, 1.06),
+        # The update and the pull cross as float32.
+        ("--mode async", "bfloat16", 4, 2.1),
+        ("--mode diloco --sync-every 2", "float32", 2, 1.06),
+        ("--mode fedavg --sync-every 2", "float32", 2, 1.06),
+    ],
+)
+def test_an_exchange_of_many_tensors_takes_few_copies_and_waits(workspace, flags, dtype, exchanges, models):
+    train(workspace, MANY, f"--workers 2 --checkpoint-every never {flags}", dtype, count=2)
+    print(used := {name: count / exchanges for name, count in workspace.json("used.json").items()})
+    assert used["d2h"] <= 6 and used["h2d"] <= 3 and used["syncs"] <= 5
+    assert 1 <= used["d2h_bytes"] <= models and 1 <= used["h2d_bytes"] <= models
+
+
+def test_the_device_computes_the_update_that_rust_does(workspace):
+    train(workspace, TWINS, "--workers 2 --mode async", count=gpus.up_to(2))
+
+
+@gpus.emulated_only
+def test_a_full_gpu_leaves_the_update_to_the_cpu_with_the_same_result(workspace):
+    full = "import torch; torch.cuda.mem_get_info = lambda _: (1 << 20, 1 << 30)"
+    models = []
+    for prelude in "", full:
+        shutil.rmtree(workspace.path / "run", ignore_errors=True)
+        done = train(
+            workspace,
+            prelude + MANY.replace("1e-9", "1e-4"),
+            "--workers 2 --mode diloco --sync-every 2",
+            "float32",
+        )
+        assert ("the CPU computes this worker's updates" in done.stderr) == bool(prelude)
+        models.append((workspace.path / "run/model.safetensors").read_bytes())
+    assert models[0] == models[1]
 
 
 @gpus.emulated_only

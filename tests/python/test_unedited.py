@@ -59,8 +59,8 @@ class Preloader:
     def __init__(self, loader):
         self.batches = iter(loader)
         self.preload()
-    def preload(self):
-        self.batch = next(self.batches, None)
+    def preload(this):
+        this.batch = next(this.batches, None)
     def next(self):
         batch = self.batch
         self.preload()
@@ -128,6 +128,20 @@ def test_a_prefetcher_that_does_not_train_gets_every_example_once(workspace):
     for worker in 0, 1:
         seen, expected, _ = results(workspace.log(worker))
         assert seen == expected
+
+
+def test_no_hook_slows_the_calls_of_modules_once_the_model_trains(workspace):
+    source = """
+    def is_hooked():
+        is_patched = torch.nn.Module.__call__ is not torch.nn.Module._wrapped_call_impl
+        return is_patched or bool(torch.nn.modules.module._global_forward_pre_hooks)
+    for epoch in range(3):
+        for index, batch in enumerate(loader):
+            assert not (is_hooked() and epoch + index > 1 and index)
+            step(*batch)
+        assert not is_hooked()
+    """
+    launch(workspace, source)
 
 
 def test_one_worker_runs_a_loop_that_only_it_can(workspace):

@@ -56,7 +56,7 @@ def _train(site: Site, function: ClientFunction, model: "_GlobalModel", clients:
         counts["cohort"] = counts["clients"]
     states = SiteStates(site.launcher.directory)
     while not site.is_over:
-        round_ = site.step if has_rounds else states.next_round()
+        round_ = site.pusher.step if has_rounds else states.next_round()
         try:
             update, state = function.train(
                 model.values, counts | {"round": round_}, states.load(round_), site.client

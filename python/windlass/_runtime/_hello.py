@@ -95,6 +95,12 @@ class Hello:
         return self.recovers_exactly and self.restarts > 0 and not self.starts_over
 
     @property
+    def workers_per_gpu(self) -> int:
+        """The most workers that share one of this node's GPUs."""
+        gpus = max(self.gpu_count, 1) if self.all_gpus is None else len(self.all_gpus.split(","))
+        return -(-self.local_size // gpus)
+
+    @property
     def is_federated(self) -> bool:
         """Whether each worker trains as a federated client."""
         return self.mode in ("fedavg", "fedbuff", "fedasync")

@@ -1,6 +1,7 @@
 """Keeps variables out of the exchange, and out of host memory, for as long as they do not change."""
 
 import contextlib
+import itertools
 import mmap
 import os
 import tempfile
@@ -11,7 +12,9 @@ from pathlib import Path
 import numpy as np
 
 from ._layout import Flat
+from ._packer import joined
 from ._replica import Named, Replica
+from ._unchanged import Unchanged
 from ._variables import Variables
 
 # Smaller constants are not worth a file.
@@ -30,7 +33,7 @@ class Constants:
     ) -> None:
         """Takes the contents that the replica has now for each constant."""
         self._variables, self._replica = variables, replica
-        self.checksums = replica.checksums(contents)
+        self._unchanged = Unchanged(replica, contents)
         self._file: int | None = None
         if sum(flat.nbytes for flat in contents.values()) > _IN_MEMORY_BYTES_MAX:
             with contextlib.suppress(OSError):
@@ -41,20 +44,28 @@ class Constants:
         self._spares: list[Flat] = []
         self._find_moving()
 
+    @property
+    def checksums(self) -> dict[str, str]:
+        """The checksum of each constant."""
+        return self._unchanged.checksums
+
+    @property
+    def is_mapped(self) -> bool:
+        """Whether the buffers map a file."""
+        return self._file is not None
+
     def release(self, names: Iterable[str]) -> None:
         """Makes these variables moving ones."""
-        if released := self.checksums.keys() & names:
-            self.checksums = {name: old for name, old in self.checksums.items() if name not in released}
+        if self._unchanged.remove(names):
             self._find_moving()
 
-    def release_edited(self) -> None:
-        """Releases the constants that the script has changed. This waits for the device."""
-        self.release(self._replica.changed(self.checksums))
+    def release_edited(self, is_every_step: bool = False) -> None:
+        """Releases those of `Unchanged.edited`."""
+        self.release(self._unchanged.edited(is_every_step))
 
     def release_received(self, are_constant: list[bool]) -> None:
         """Releases the constants that the servers have changed, given the client's flag for each variable."""
-        pairs = zip(self._variables.names, are_constant, strict=True)
-        self.release(name for name, is_constant in pairs if not is_constant)
+        self.release(self.checksums.keys() - itertools.compress(self._variables.names, are_constant))
 
     def buffer(self, moving: Flat | None = None) -> Flat:
         """Returns a new flat buffer with the constants, and optionally the moving variables of another."""
@@ -86,10 +97,7 @@ class Constants:
     def _find_moving(self) -> None:
         # The place of each moving variable, and the same places with neighbors joined.
         self.moving = {n: place for n, place in self._variables.places.items() if n not in self.checksums}
-        self.spans: list[slice] = []
-        for place in self.moving.values():
-            is_adjacent = bool(self.spans) and self.spans[-1].stop == place.start
-            self.spans.append(slice(self.spans.pop().start, place.stop) if is_adjacent else place)
+        self.spans = joined(self.moving.values())
 
     def _save(self, contents: dict[str, Flat], directory: Path) -> None:
         with tempfile.TemporaryFile(dir=directory) as file:

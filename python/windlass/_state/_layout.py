@@ -43,10 +43,12 @@ class FlatLayout:
 
     def views(self, flat: Flat) -> Arrays:
         """Returns the arrays in a flat buffer without copying them, as float32 or complex64."""
-        return [
-            (flat[place].view(np.complex64) if dtype.kind == "c" else flat[place]).reshape(shape)
-            for (shape, dtype), place in zip(self._types, self.slices, strict=True)
-        ]
+        return [self.view(flat, index) for index in range(len(self.slices))]
+
+    def view(self, flat: Flat, index: int) -> NDArray[Any]:
+        """Returns one of `views`."""
+        (shape, dtype), elements = self._types[index], flat[self.slices[index]]
+        return (elements.view(np.complex64) if dtype.kind == "c" else elements).reshape(shape)
 
     def unpack(self, flat: Flat, copy: bool | None = True) -> Arrays:
         """Returns the arrays in a flat buffer, with their own shapes and dtypes. `copy` is as in NumPy."""

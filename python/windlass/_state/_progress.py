@@ -135,6 +135,11 @@ class Progress:
         return self._loops[-1] if self._loops and self._loops[-1].is_running else None
 
     @property
+    def counts_steps(self) -> bool:
+        """Whether the script is in a loop over `windlass.steps`."""
+        return self.loop is not None and self.loop.counts_steps
+
+    @property
     def trained_epochs(self) -> int:
         """The outermost epochs so far, except those in which the script has only inspected the data."""
         return self._epochs - len(self._untrained | self._inner)

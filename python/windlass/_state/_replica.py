@@ -3,7 +3,7 @@
 import abc
 import contextlib
 import enum
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -12,7 +12,9 @@ from numpy.typing import NDArray
 
 from .._windlass import checksum
 from . import _tree
+from ._layout import FlatLayout
 from ._measures import is_finite, summarize
+from ._packer import Packer
 from ._tables import Tables
 
 Named = dict[str, NDArray[Any]]
@@ -88,6 +90,18 @@ class Replica(abc.ABC):
     @abc.abstractmethod
     def write(self, arrays: Mapping[str, NDArray[Any]]) -> None:
         """Copies the arrays into the tensors of these names, which keep their dtypes."""
+
+    def packer(self, layout: FlatLayout, indices: Mapping[str, int]) -> Packer:
+        """Returns what reads and writes the same tensors in every step."""
+        return Packer(self, layout, indices)
+
+    def suspects(self, names: list[str]) -> Callable[[], Collection[str]]:
+        """Returns a cheap function that names the tensors that may have changed since its last call."""
+        return lambda: names
+
+    def trained_among(self, names: Collection[str]) -> list[str]:
+        """Returns those of these parameters that are being trained."""
+        return [name for name in self.names_of(Kind.PARAMETER) if name in names]
 
     def host_bytes(self, runs_optimizer: bool) -> HostBytes:
         """Returns the memory that training needs, as far as it is known."""

@@ -27,8 +27,11 @@ from .table_sharing import TableSharing
 # What each worker sends with its gradients: whether it had a real batch, whether it has loaded weights, a
 # hash of its optimizer settings, a hash of its first gradient, a hash of its fingerprint if it has one, and
 # its `Pace`.
-_HEADER = struct.Struct("<??IIIQ?Q")
+_HEADER = struct.Struct("<??IIIQ?QQ")
 _ACTIVITY = "averaging gradients"
+
+# Gradients in one flat array, and their lengths.
+Bucket = tuple[Flat, list[int]]
 
 
 class Pace(NamedTuple):
@@ -38,8 +41,10 @@ class Pace(NamedTuple):
     remaining: int = 0
     # Whether the script has skipped the batch that the others compute this gradient on.
     has_skipped: bool = False
-    # The batches that the script has skipped before the first gradient of its epoch, if this is that one.
+    # If it has skipped the epoch's first batches, how many of those it has yet to sit out.
     skipped_first: int = 0
+    # The batches that a prefetcher had loaded ahead at the epoch's first gradient, without known skips.
+    loaded_ahead: int = 0
 
 
 class Average(Strategy):
@@ -131,13 +136,14 @@ class Average(Strategy):
         self.client.begin_reduce(lengths, dtypes, weight, _ACTIVITY, self._work(examples, loss))
         self._weight, self._deferred_metrics = weight, {}
 
-    def send_in_place(self, gradients: Sequence[Flat]) -> None:
+    def send_in_place(self, buckets: Sequence[Bucket]) -> None:
         """Exchanges the next gradients in the background. The first exchange of a training must not."""
-        self.client.send_gradients(gradients)
+        self.client.send_gradients(buckets)
 
-    def finish_in_place(self, gradients: Sequence[Flat], settings: bytes, note: bytes) -> list[bytes]:
+    def finish_in_place(self, buckets: Sequence[Bucket], settings: bytes, note: bytes) -> list[bytes]:
         """Exchanges the remaining gradients, and returns the notes of the workers with weight."""
-        result = self.client.finish_reduce(gradients, self._header(gradients, self._weight, settings) + note)
+        header = self._header([flat for flat, _ in buckets], self._weight, settings)
+        result = self.client.finish_reduce(buckets, header + note)
         deferred, self._deferred_metrics = self._deferred_metrics, None
         self._log_deferred(deferred)
         return self._receive(*result)

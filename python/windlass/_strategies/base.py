@@ -89,8 +89,8 @@ class Strategy(abc.ABC):
         self._step_variables: LoopVariables | None = None
         self._saved_in_steps: Sequence[Any] = []
 
-    @classmethod  # noqa: B027, optional
-    def load_restart_point(cls, connection: Connection, starting_digest: str, resume: bool) -> None:
+    @staticmethod  # noqa: B027, optional
+    def load_restart_point(connection: Connection, starting_digest: str, resume: bool) -> None:
         """Finds out where a script continues, given the digest of its weights at its first `join`."""
 
     def begin(self) -> None:

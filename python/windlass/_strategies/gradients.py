@@ -8,9 +8,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from .._errors import refused
-from .._state._layout import Flat, flatten
+from .._state._layout import Flat
+from .._state._measures import is_finite
 from .._state._replica import Loss
-from .._state._statistics import as_pushed
 from .._windlass import RunEnded, WindlassError
 from .choice import USE_IN_FLIGHT, use_updates
 from .pushing import Pushing
@@ -22,26 +22,24 @@ class Gradients(Pushing):
     # Whether the script has passed overlap=True.
     has_asked_for_overlap = False
 
-    def load_pulled(self) -> None:
-        super().load_pulled()
+    def _load_pulled(self) -> None:
+        super()._load_pulled()
         self._base_checksums = self._device_checksums()
 
-    def _on_assignment(self) -> None:
-        self._wait_for_background_push()
-        self._constants.release_edited()
-        self.base = self._constants.pack(self._constants.buffer())
+    def _adopt_loaded_weights(self) -> None:
+        super()._adopt_loaded_weights()
         self._base_checksums = self._device_checksums()
 
     def _device_checksums(self) -> dict[str, str]:
         if self.replica.is_on_host:
             return {}
-        return self.replica.checksums(self.variables.views(self.base, without=self.variables.statistics))
+        return self.replica.checksums(self.buffers.base_of_parameters())
 
     def check_unedited(self) -> None:
         """Raises `Refused` if the script has changed a parameter, which the next pull would undo."""
-        self._check_frozen(use_updates())
+        self.buffers.check_frozen(use_updates())
         if self.replica.is_on_host:
-            expected = self.variables.views(self.base, without=self.variables.statistics)
+            expected = self.buffers.base_of_parameters()
             edited = [n for n, a in self.replica.read(expected).items() if not np.array_equal(a, expected[n])]
         else:
             edited = self.replica.changed(self._base_checksums)
@@ -50,17 +48,6 @@ class Gradients(Pushing):
                 f"the script changed {edited[0]} between two steps, but the servers run the optimizer",
                 hint=use_updates(),
             )
-
-    def pushed_statistics(self) -> dict[str, Flat]:
-        """Returns what a push holds for each running statistic."""
-        self._constants.release_edited()
-        places, statistics = self.variables.places, self.variables.statistics
-        moving = self.replica.read([name for name in statistics if name in self._constants.moving])
-        zeros = {name: self._constants.update[places[name]] for name in self._constants.checksums}
-        pairs = {name: (flatten(array), self.base[places[name]]) for name, array in moving.items()}
-        if self._mixed:
-            return zeros | {name: as_pushed(values, base) for name, (values, base) in pairs.items()}
-        return zeros | {name: base - values for name, (values, base) in pairs.items()}
 
     def push_from(self, variable: int, gradient: Flat, examples: int, lr: float, loss: Loss | None) -> None:
         """Sends a flat gradient early, from `variable` onward. `push` with the same buffer completes it."""
@@ -71,7 +58,7 @@ class Gradients(Pushing):
             self.client.push_from(variable, gradient, self._counted(examples), loss, lr)
 
     def mean(self, value: NDArray[np.float64], weight: float, key: str) -> NDArray[np.float64]:
-        if self.has_overlapped and self._deferred_metrics is not None and self._background_push is None:
+        if self.has_overlapped and self._deferred_metrics is not None and self.pusher.background is None:
             # The call would wait for the push, which waits for the script.
             self.reject_overlap("windlass.mean() was called between backward() and optimizer.step()")
         return super().mean(value, weight, key)
@@ -93,7 +80,7 @@ class Gradients(Pushing):
         """Takes a step with a flat gradient for each parameter, or with one array for all variables."""
         if not self.is_over:
             if isinstance(gradients, Mapping):
-                named = {**gradients, **self.pushed_statistics()}
+                named = {**gradients, **self.buffers.pushed_statistics()}
                 self._pending = [named[name] for name in self.variables.names], lr
             else:
                 self._pending = [gradients], lr
@@ -103,30 +90,32 @@ class Gradients(Pushing):
         pieces, lr = self._pending
         self._pending = [], lr
         if self.launcher.syncs_in_background:
-            return self._push_in_background(pieces, self._counted(examples), loss, lr)
+            return self._step_in_background(pieces, self._counted(examples), loss, lr)
         deferred, self._deferred_metrics = self._deferred_metrics, None
         self._before_push()
-        self._push(pieces, self._counted(examples), loss, lr)
-        self.load_pulled()
+        if all(map(is_finite, pieces)):
+            self.pusher.push(pieces, self._counted(examples), loss, lr)
+        else:
+            self.pusher.discard()
+        self._load_pulled()
         self._stop_if_asked()
         self._log_deferred(deferred)
 
-    def _push_in_background(self, pieces: list[Flat], examples: int, loss: Loss | None, lr: float) -> None:
+    def _step_in_background(self, pieces: list[Flat], examples: int, loss: Loss | None, lr: float) -> None:
         """The next step uses the reply to the previous push, as in Downpour SGD (Dean et al., 2012)."""
         self.client.step_alone()
-        has_reply, constants = self._wait_for_background_push(), self._constants
-        # The script may overwrite its gradients during the push.
-        for name, piece in zip(self.variables.names, pieces, strict=True):
-            if name in constants.moving:
-                constants.update[constants.moving[name]] = piece
+        has_reply = self._wait_for_background_push()
+        self.buffers.stage_gradients(pieces)
+        update = self.buffers.update
         if has_reply:
-            self.load_pulled()
-        # The reply will overwrite `values`.
-        loaded = self._constants.views(self.base) if has_reply else None
-        self.base = self._constants.pack(self._constants.spare(), loaded)
-        if not self._has_no_more_steps:
+            self._load_pulled()
+        self.buffers.detach_base(is_pulled=has_reply)
+        if not self.pusher.has_no_more_steps:
             self._before_push()
-            self._push([constants.update], examples, loss, lr, in_background=True)
+            if is_finite(update):
+                self._push_in_background([update], examples, loss, lr)
+            else:
+                self.pusher.discard()
         self._stop_if_asked()
 
     def _push_remainder(self) -> None:

@@ -67,7 +67,7 @@ class PrivateWorker(_FixedTensors):
             )
         if self.has_loaded_weights:
             # They have overwritten any steps since the last push.
-            self.has_loaded_weights, self._local_steps = False, 0
+            self.has_loaded_weights, self.local.steps = False, 0
         super()._finish()
 
     def _final_edits(self) -> dict[str, Flat]:
@@ -75,7 +75,7 @@ class PrivateWorker(_FixedTensors):
 
     def _save_model(self) -> None:
         # Integer buffers, such as counts of this worker's batches or labels, return to their initial values.
-        self._load_exact(with_values=True, with_state=True)
+        self.buffers.load_exact(with_values=True, with_state=True)
         self._check_fixed()
         shared = {key for key, name in self.replica.saved_names().items() if name in self._shared}
         own = self.replica.saved_outline().keys() - shared

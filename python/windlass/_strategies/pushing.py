@@ -1,54 +1,46 @@
 """What the strategies have in common in which the servers hold the model, and workers push to it."""
 
-import functools
-import math
-import sys
 import threading
-import time
 from collections.abc import Sequence
+from pathlib import Path
 
 import numpy as np
 from numpy.typing import NDArray
 
 from .._errors import refused, warn
-from .._runtime import _agreement, _exit
+from .._runtime import _agreement
 from .._runtime._connection import Connection
-from .._runtime._federation import discard_update
-from .._state import _random, _tree
+from .._state import _model_file, _random, _tree
 from .._state._conventions import conventions
 from .._state._layout import Flat
-from .._state._measures import is_finite
-from .._state._progress import Loop
+from .._state._progress import Loop, Place, Position
 from .._state._replica import Loss, Replica
-from .background import BackgroundPush
+from . import resuming
+from .base import Strategy
+from .buffers import Buffers
 from .claims import Claims
-from .finishing import Finishing
+from .epoch_ends import EpochEnds
+from .pusher import Pusher
 from .store import CoordinatorStore
 
-_WEIGHT_MAX, _EXAMPLES_PER_PUSH_MAX = 1 << 24, (1 << 32) - 1
-# Rank 0 may validate for long after an epoch, but it may also be waiting for this worker in some other way.
-_LOAD_SECONDS = 600
 
+class Pushing(Strategy):
+    """A strategy whose worker pushes to the servers, restarts on its own, and resumes after its last push.
 
-class Pushing(Finishing):
-    """A strategy whose worker pushes to the servers, restarts on its own, and resumes after its last push."""
+    It decides when its parts act. They hold the state.
+    """
+
+    load_restart_point = staticmethod(resuming.load)
 
     def __init__(self, connection: Connection, replica: Replica, training: int) -> None:
         super().__init__(connection, replica, training)
-        # The running statistics for which a push holds the values, rather than their change.
-        self._mixed = [self.variables.names[index] for index in self.client.mixed_variables()]
-        # The examples that the next push reports, if they are not also its weight.
-        self._pushed_work: int | None = None
-        self._background_push: BackgroundPush | None = None
-        # The last epoch at whose end this worker has waited, and its steps then.
-        self._awaited_epoch = self._awaited_steps = self._steps_at_batches = 0
-        # The steps at the latest such wait, and whether no worker was missing.
-        self._steps_at_wait: int | None = None
-        self.have_all_ended = False
-        self._epoch_store = CoordinatorStore(connection, waits=True)
+        self.store = CoordinatorStore(connection)
+        self.buffers = Buffers(connection, replica)
+        self.pusher = Pusher(connection, self.buffers)
+        self.resumer = resuming.Resumer(self, self._catch_up)
+        self.epoch_ends = EpochEnds(connection, self.progress, self.store)
+        self._steps_at_batches = 0
         self._stepping_thread = threading.get_ident()
-        if self.launcher.syncs_in_background:
-            self.client.compute_ahead()
 
     def start(self) -> None:
         training = self.progress.training
@@ -60,30 +52,24 @@ class Pushing(Finishing):
             )
         key = f"start of training {training}"
         if training > 0:
-            self._store.announce(key, b"ready")
+            self.store.announce(key, b"ready")
         if training > self.connection.resumed_training:
             if self.launcher.rank == 0:
                 # A slower worker may not have fetched the previous result yet.
-                self._store.wait_for_all(key)
+                self.store.wait_for_all(key)
                 self._assign(_tree.serialize({"tensors": self.variables.remainder(self.replica)}))
             self.client.begin_training(training)
-        # A pull is exact unless it is compressed, but it may leave frozen parameters alone. After the
-        # training, it returns nothing.
-        needs_values = self.launcher.is_compressed or bool(self._frozen) or self.client.is_idle()
-        candidates = self._candidates()
-        self._declare_constants(self.replica.read(candidates))
-        self._load_exact(with_values=needs_values, with_state=True)
-        if differing := self._constants.moving.keys() & candidates:
-            written = {n: a for n, a in self._constants.views(self.values).items() if n in differing}
-            self._declare_constants(self.replica.as_stored(written))
-        self._record_initial_exact()
-        self._record_step(self.client.pull(self.values))
-        self.load_pulled()
+        self.buffers.begin()
+        self.resumer.record_initial_tensors()
+        self.pusher.pull()
+        self._load_pulled()
         self.connection.is_skipping = False
         if self.launcher.balances:
             self.claims = Claims(self.connection, training)
-        if training == self.connection.resumed_training:
-            self._resume()
+        # After a study's last round, the server names no step. Resuming at 0 would erase the saved positions.
+        is_complete = self.launcher.is_site and self.pusher.has_no_more_steps
+        if training == self.connection.resumed_training and not is_complete:
+            self.resumer.resume(self.pusher.step)
         _random.diverge(self.launcher.rank)
         self._joined_checksums = self._model_checksums()
 
@@ -91,20 +77,18 @@ class Pushing(Finishing):
         # Any edit before the first step counts as loading, because every worker makes the same one.
         if edited := set(self.replica.changed(self._joined_checksums)):
             self.weights_loaded(edited if edited.issubset(self.variables.statistics) else None)
-        if self._is_catching_up:
-            self.has_loaded_weights = False
-            self.replica.tables.discard_loaded()
-            self._return_to_pulled()
+        if self.resumer.is_catching_up:
+            self._undo_loading()
         # A pull carries these only if the servers store them, and does so exactly.
-        unshared = (
-            self._frozen if self.launcher.is_compressed else self._frozen - self.variables.places.keys()
-        )
+        frozen = self.buffers.frozen
+        unshared = frozen if self.launcher.is_compressed else frozen - self.variables.places.keys()
         if unshared and self.launcher.size > 1:
             digest = _tree.digest(self.replica.checksums(sorted(unshared)).values())
             _agreement.record("frozen", f"training {self.progress.training}", digest)
 
     def before_step(self) -> None:
         super().before_step()
+        self.buffers.check_dtypes()
         if self.launcher.balances and not self.progress.has_shared_epoch:
             raise refused(
                 "`--balance` cannot move this script's examples between workers",
@@ -112,10 +96,10 @@ class Pushing(Finishing):
                 "whole map-style dataset on every worker, and one process per worker",
             )
         self._stepping_thread = threading.get_ident()
-        if self._is_catching_up and self.has_loaded_weights:
+        if self.resumer.is_catching_up and self.has_loaded_weights:
             self._catch_up()
-        self._is_catching_up = False
-        if self._has_no_more_steps and self._stopped_at is None and self.client.is_idle():
+        self.resumer.is_catching_up = False
+        if self.pusher.has_no_more_steps and self._stopped_at is None and self.client.is_idle():
             warn(
                 "ignored-steps",
                 "this training had already finished before the restart, so the script's steps are undone",
@@ -126,33 +110,145 @@ class Pushing(Finishing):
         has_loaded = self.has_loaded_weights
         self._assign_loaded_weights()
         if self._are_others_waiting and not self.launcher.is_lockstep:
-            self._await_first_worker(has_loaded)
-
-    @property
-    def _are_others_waiting(self) -> bool:
-        return self.launcher.is_lockstep or self.is_at_epoch_end and self.have_all_ended
-
-    def _await_first_worker(self, has_loaded: bool) -> None:
-        """After an epoch, a worker with new weights pushes only once those of rank 0 are on the servers."""
-        if self.launcher.rank == 0 and self.launcher.size > 1:
-            self._store.announce(self._loads_key, b"%d" % self._awaited_epoch)
-        elif self.launcher.rank > 0 and has_loaded:
-            self._store.wait_for_first(self._loads_key, self._awaited_epoch, _LOAD_SECONDS)
-
-    @property
-    def _loads_key(self) -> str:
-        return f"loads of training {self.progress.training}"
-
-    def _finish(self) -> None:
-        if self.launcher.rank == 0 and self._awaited_epoch and not self.is_over:
-            # Another worker may have further epochs.
-            self._store.announce(self._loads_key, b"%d" % sys.maxsize)
-        super()._finish()
+            self.epoch_ends.await_first_worker(has_loaded)
 
     def after_step(self, examples: int, loss: Loss | None = None) -> None:
         super().after_step(examples, loss)
         if self.progress.is_at_last_step:
             self.await_epoch(is_last=True)
+
+    def safe_point(self, place: Place) -> None:
+        self.resumer.safe_point(place)
+
+    def refresh_saved_state(self) -> None:
+        self.resumer.refresh_snapshot()
+
+    # Pushes and pulls
+
+    def _counted(self, examples: int) -> int:
+        """Within an epoch, a step without examples repeats a batch. Elsewhere, its batch is unknown."""
+        return examples if self.progress.is_in_epoch else max(examples, 1)
+
+    def _before_push(self) -> None:
+        self.resumer.before_push(self.pusher.step, self._next_position(), self._would_repeat_steps())
+
+    def _next_position(self) -> Position | None:
+        return self.progress.next_position()
+
+    def _would_repeat_steps(self) -> bool:
+        """Without a loader, a script can resume only where an iteration of `windlass.epochs` begins."""
+        return self.progress.is_in_bare_epoch
+
+    def _push_in_background(
+        self, pieces: Sequence[Flat], examples: int, loss: Loss | None, lr: float | None = None
+    ) -> None:
+        self.has_overlapped, self._deferred_metrics = True, {}
+        self.pusher.push(pieces, examples, loss, lr, in_background=True)
+
+    def _wait_for_background_push(self) -> bool:
+        """Returns whether there was such a push."""
+        if self.pusher.background is None:
+            return False
+        deferred, self._deferred_metrics = self._deferred_metrics, None
+        self.pusher.wait()
+        self._log_deferred(deferred)
+        return True
+
+    def _push_remainder(self) -> None:
+        """Pushes the steps that the servers do not have yet."""
+
+    def _load_pulled(self) -> None:
+        self.buffers.load_pulled()
+
+    def _return_to_pulled(self) -> None:
+        """Like `_load_pulled`, if the script may have edited constants since they were last checked."""
+        self.buffers.release_edited()
+        self._load_pulled()
+
+    def _pull_again(self) -> None:
+        self.client.forget_pull()
+        self.pusher.pull()
+        self._return_to_pulled()
+        self._stop_if_asked()
+
+    def _stop_if_asked(self) -> None:
+        if self.pusher.must_stop():
+            self._stop()
+
+    # Loaded weights
+
+    def _catch_up(self) -> None:
+        """Undoes what a restarted script has loaded again, such as its pretrained weights."""
+        self.resumer.is_catching_up = False
+        self._undo_loading()
+
+    def _undo_loading(self) -> None:
+        self.has_loaded_weights = False
+        self.replica.tables.discard_loaded()
+        self._return_to_pulled()
+
+    @property
+    def _are_others_waiting(self) -> bool:
+        """Whether no push of a worker that loads the same weights can take effect before those of rank 0."""
+        return self.launcher.is_lockstep or self.is_at_epoch_end and self.epoch_ends.have_all_ended
+
+    def _assign_loaded_weights(self) -> None:
+        """The weights of rank 0 override all updates."""
+        if self.has_loaded_weights and not self.is_over and self.progress.target is None:
+            self.has_loaded_weights = False
+            link = self.launcher
+            if self.progress.steps and link.rank == 0 and link.size > 1 and not self._are_others_waiting:
+                warn(
+                    "overwritten-updates",
+                    "the weights that worker 0 has loaded or edited overwrite whatever faster workers have "
+                    "pushed since they changed theirs",
+                    hint="to avoid that, change them where the workers wait for each other, such as after "
+                    "the training",
+                )
+            self._adopt_loaded_weights()
+            self.replica.tables.discard_loaded()
+
+    def _adopt_loaded_weights(self) -> None:
+        self._wait_for_background_push()
+        self.buffers.rebase(self.variables.names)
+        if self.launcher.rank != 0:
+            return
+        if (names := self._loaded_names) and names.issubset(self.variables.statistics):
+            # Without a loader, the first forward pass looks like this. Faster workers keep their steps.
+            self.check_finite()
+            self._publish(self.variables.some_pieces(self.replica.read(names)))
+        else:
+            self._assign()
+
+    def _assign(self, state: _tree.Serialized | None = None) -> None:
+        self.check_finite()
+        if state is None:
+            self._publish(self.variables.pieces(self.replica))
+        else:
+            self.client.publish(self.variables.pieces(self.replica), state.pieces)
+
+    def _publish(self, values: Sequence[Flat]) -> None:
+        """Replaces the servers' variables, and any embedding tables that the script has loaded."""
+        (self.replica.tables or self.client).publish(values)
+
+    # The ends of epochs
+
+    @property
+    def is_at_epoch_end(self) -> bool:
+        """Whether this worker has waited for the others since its last step."""
+        return self.epoch_ends.has_waited and not self.is_finished
+
+    @property
+    def _follows_batches(self) -> bool:
+        """Whether the script has taken no step since the end of an epoch's batches."""
+        return self.progress.steps == self._steps_at_batches
+
+    @property
+    def _has_own_model(self) -> bool:
+        """Whether the replica can lack steps of other workers that `await_epoch` may wait for."""
+        link = self.launcher
+        is_free = link.mode in ("async", "ssp") or link.takes_local_steps
+        return is_free and not (link.is_private or self.ends_rounds_late)
 
     def end_iteration(self, loop: Loop) -> None:
         super().end_iteration(loop)
@@ -171,32 +267,19 @@ class Pushing(Finishing):
     def after_batches(self) -> None:
         """Like `await_epoch`, while the script's loops can tell whether this epoch is its last."""
         # A loop that has not trained, such as a validation, says nothing about the end of the training.
-        if self.progress.steps != self._steps_at_batches:
+        if not self._follows_batches:
             self._steps_at_batches, loop = self.progress.steps, self.progress.loop
             self.await_epoch(loop is not None and not loop.counts_steps and loop.is_in_last_iteration)
-
-    @property
-    def _has_own_model(self) -> bool:
-        """Whether the replica can lack steps of other workers that `await_epoch` may wait for."""
-        link = self.launcher
-        is_free = link.mode in ("async", "ssp") or link.takes_local_steps
-        return is_free and not (link.is_private or self.ends_rounds_late)
-
-    @property
-    def _may_end_anywhere(self) -> bool:
-        """Whether any epoch may be the last one, because nothing states where the training ends."""
-        is_stated = self.progress.loop is not None or self.has_trainer
-        return not (is_stated or conventions.counts_rounds_by_steps_alone)
 
     def await_epoch(self, is_last: bool = False) -> None:
         link, progress = self.launcher, self.progress
         if not progress.steps or progress.target is not None or self.is_over:
             return
-        may_be_last = is_last or self._may_end_anywhere
+        # Any epoch may be the last one if nothing states where the training ends.
+        is_stated = progress.loop is not None or self.has_trainer or conventions.counts_rounds_by_steps_alone
+        may_be_last = is_last or not is_stated
         if self._has_own_model and (may_be_last or not link.takes_local_steps):
-            if progress.steps != self._awaited_steps:
-                self._awaited_epoch = max(self._awaited_epoch + 1, progress.trained_epochs)
-                self._awaited_steps = progress.steps
+            if self.epoch_ends.arrive():
                 self._meet_others(is_last)
             if may_be_last:
                 self._make_exact()
@@ -206,139 +289,90 @@ class Pushing(Finishing):
         self._push_epoch()
         # In the other modes, workers take turns, and are in different epochs until the end.
         can_wait = is_last or self.launcher.mode in ("async", "ssp") or self.launcher.is_lockstep
-        if can_wait and not (self.is_over or self._has_no_more_steps):
-            self._wait_for_epoch()
+        if can_wait and not (self.is_over or self.pusher.has_no_more_steps):
+            self.epoch_ends.wait(self._pull_after_wait)
 
-    def _make_exact(self) -> None:
-        link = self.launcher
-        if link.is_compressed and link.rank == 0 and not (self.has_loaded_weights or self.is_over):
-            self._undo_rounding()
-
-    @property
-    def is_at_epoch_end(self) -> bool:
-        """Whether this worker has waited for the others since its last step."""
-        return self._steps_at_wait == self.progress.steps and not self.is_finished
-
-    def _wait_for_epoch(self) -> None:
-        link, epoch, key = self.launcher, self._awaited_epoch, f"epochs of training {self.progress.training}"
-        self.client.post(key, b"%d" % epoch)
-        began = time.monotonic()
-        self.client.await_epoch(epoch, has_pulled=False)
-        waited, self._steps_at_wait = time.monotonic() - began, self.progress.steps
-        # In other modes, the push has returned the run's model, and the wait serves the means that follow.
-        if link.mode in ("async", "ssp"):
-            if not self.has_loaded_weights:
-                self._pull_again()
-                may_balance = link.mode == "async" and not (link.balances or link.syncs_in_background)
-                self.client.report_wait(waited, may_balance and self.progress.has_shared_epoch)
-            self.client.await_epoch(epoch, has_pulled=True)
-        ended = self.client.post(key, b"%d" % epoch)
-        self.have_all_ended = all(int(other or 0) >= epoch for other in ended if other is not None)
-
-    def _undo_rounding(self) -> None:
-        """Replaces the parameters of a compressed pull with the exact ones, which a script may save."""
+    def _pull_after_wait(self, seconds: float) -> None:
+        if not self.has_loaded_weights:
+            self._pull_again()
+            link = self.launcher
+            may_balance = link.mode == "async" and not (link.balances or link.syncs_in_background)
+            self.client.report_wait(seconds, may_balance and self.progress.has_shared_epoch)
 
     def _push_epoch(self) -> None:
         """Completes the pushes of all steps so far, so that training can continue from the reply."""
         self._push_remainder()
 
-    def _pull_again(self) -> None:
-        self.client.forget_pull()
-        self._record_step(self.client.pull(self.values))
-        self._return_to_pulled()
-        self._stop_if_asked()
+    def _make_exact(self) -> None:
+        """Replaces the parameters of a compressed pull with the exact ones, which a script may save."""
 
-    def _counted(self, examples: int) -> int:
-        """Within an epoch, a step without examples repeats a batch. Elsewhere, its batch is unknown."""
-        return examples if self.progress.is_in_epoch else max(examples, 1)
-
-    def _is_finite(self, pieces: Sequence[Flat]) -> bool:
-        return all(is_finite(piece) for piece in pieces)
-
-    def _push(
-        self,
-        pieces: Sequence[Flat],
-        examples: int,
-        loss: Loss | None,
-        lr: float | None = None,
-        in_background: bool = False,
-    ) -> None:
-        """Pushes, and pulls the result into `values`."""
-        if not self._is_finite(pieces):
-            if not self.launcher.is_federated:
-                self.connection.diverge(f"the update of worker {self.launcher.rank} is not finite")
-            discard_update(self.client, self.client.worker(), self.launcher.is_site)
-            return self._record_step(self.client.pull(self.values))
-        examples = min(examples, _WEIGHT_MAX * self.launcher.local_epochs, _EXAMPLES_PER_PUSH_MAX)
-        loss = math.nan if loss is None else float(loss)
-        push_pull = functools.partial(
-            self.client.push_pull,
-            pieces,
-            examples,
-            loss,
-            self.values,
-            None,
-            lr,
-            in_background,
-            self._pushed_work,
-        )
-        if in_background:
-            self.has_overlapped, self._deferred_metrics = True, {}
-            self._background_push = BackgroundPush(self.client, push_pull)
-        else:
-            self._record_step(push_pull())
-
-    def _wait_for_background_push(self) -> bool:
-        """Returns whether there was such a push. Its reply is in `values` then."""
-        push, self._background_push = self._background_push, None
-        if push is not None:
-            deferred, self._deferred_metrics = self._deferred_metrics, None
-            self._record_step(push.wait())
-            self._log_deferred(deferred)
-        return push is not None
+    # Metrics
 
     def log(self, metrics: dict[str, float]) -> None:
         # A second value would overwrite the deferred one, so this waits for the push instead.
-        if self._background_push is not None and (deferred := self._deferred_metrics or {}).keys() & metrics:
+        if self.pusher.background is not None and (deferred := self._deferred_metrics or {}).keys() & metrics:
             self.client.log(deferred)
             deferred.clear()
         super().log(metrics)
-
-    def _record_step(self, step: int | None) -> None:
-        _exit.failure = None
-        if step is not None and step < self.step and not self.launcher.is_site:
-            if self.launcher.recovers_exactly:
-                self.launcher.stop_run("the run has rolled back, and the script would not repeat its steps")
-            warn(
-                "skipped-steps",
-                "the run has rolled back to a checkpoint, and the script does not repeat the steps that it "
-                "has taken or the weights that it has loaded since",
-                hint="a shorter `--checkpoint-every` loses less",
-            )
-        self.step = self.step if step is None else step
-        self._has_no_more_steps = step is None
-
-    def _stop_if_asked(self) -> None:
-        is_cut_short = self._has_no_more_steps and self.client.is_open() and not self.client.is_idle()
-        if is_cut_short and self.client.is_federation():
-            warn(
-                "ignored-steps",
-                "too few sites are still training for a quorum, so the remaining steps of worker "
-                f"{self.launcher.rank} have no effect",
-                hint="this is expected for a site that joined late, or that has more epochs than the others",
-            )
-        if self._has_no_more_steps or self.client.is_stopping():
-            self._stop()
 
     def mean(self, value: NDArray[np.float64], weight: float, key: str) -> NDArray[np.float64]:
         if self.connection.is_skipping or self.connection.has_left:
             return value
         if self.is_at_epoch_end:
-            now = self.progress.training, self._awaited_epoch
-            return self._epoch_store.mean(value, weight, f"epoch: {key}", now, self.have_all_ended)
+            return self.epoch_ends.mean(value, weight, key)
         # The workers agree on the pushes that they have begun, but not on the replies that they have got.
-        step = self.step + (self._background_push is not None)
+        step = self.pusher.step + (self.pusher.background is not None)
         # After the training, all workers are at the same point.
-        return self._store.mean(
+        return self.store.mean(
             value, weight, key, (self.progress.training, (1 << 62) if self.is_finished else step)
         )
+
+    # The end of the training
+
+    def _final_edits(self) -> dict[str, Flat]:
+        """Returns `Buffers.final_edits`, if the script's edits count."""
+        return {}
+
+    def _is_first_survivor(self, key: str) -> bool:
+        """Whether this worker is the first of those that train on without rank 0."""
+        rank = self.launcher.rank
+        return rank > 0 and not self.is_over and self.store.first_present(key) == rank
+
+    def _finish(self) -> None:
+        if not self.is_over:
+            self.epoch_ends.finish()
+        training, key = self.progress.training, f"result of training {self.progress.training}"
+        edits = {} if self.has_loaded_weights or self.is_over else self._final_edits()
+        has_result = self.launcher.rank == 0 and (self.has_loaded_weights or bool(edits))
+        self._push_remainder()
+        if has_result:
+            self.store.announce(key, b"loading")
+        # Afterward, rank 0 may be gone because it has finished, so this is checked before as well.
+        stands_in = self._is_first_survivor(key)
+        self.client.finish_training(training)
+        stands_in = stands_in and self._is_first_survivor(key)
+        # Weights that rank 0 has loaded after its last step are the result, whatever the others have pushed.
+        if has_result:
+            if edits:
+                self.buffers.load_result(edits)
+            self._assign()
+            self.store.announce(key, b"loaded")
+        else:
+            self.store.wait_while(key, b"loading")
+        self.replica.tables.discard_loaded()
+        self.buffers.load_exact(with_values=True, with_state=False)
+        self.check_finite()
+        _random.reseed(self.launcher.seed, training)
+        self._record_result()
+        if self.launcher.model_copy is not None and self.client.is_federation():
+            _model_file.save(Path(self.launcher.model_copy), self.replica)
+        elif stands_in:
+            self._save_model()
+            warn(
+                "lost-rank-0",
+                f"worker 0 is gone, so worker {self.launcher.rank} completes the final model, and what the "
+                "script does only on rank 0, such as saving, does not happen",
+                hint="load model.safetensors from the run directory",
+            )
+        self.resumer.save_snapshot(self.progress.position(Place.FINISH))
+        self.buffers.close()

@@ -30,11 +30,11 @@ class RankUpdates(Updates):
         self._barrier("waiting for the initial parameters")
         if self.launcher.balances:
             self.claims = Claims(self.connection, 0, is_saved=False)
-        self._declare_constants(self.replica.read(self._candidates()))
-        self._record_step(self.client.pull(self.values))
+        self.buffers.declare_own_constants()
+        self.pusher.pull()
         # The first forward pass has run, so each rank's statistics are already part of its first update.
         statistics = self.replica.copy(self.variables.statistics)
-        self.load_pulled()
+        self._load_pulled()
         self.replica.write(statistics)
 
     def _prepare(self) -> None:
@@ -50,7 +50,7 @@ class RankUpdates(Updates):
         return self.work
 
     def _before_push(self) -> None:
-        self._pushed_work, self.work = self.work, 0
+        self.pusher.work, self.work = self.work, 0
         # A push would wait forever for a rank that is in one of the script's collectives. A barrier fails.
         if self.launcher.is_lockstep and not self._is_finishing:
             self._barrier(f"synchronizing its parameters after step {self.progress.steps}")
@@ -73,7 +73,7 @@ class RankUpdates(Updates):
         self._push_remainder()
         self._barrier("waiting for the last updates")
         if self.launcher.rank == 0:
-            self._load_result(edits)
+            self.buffers.load_result(edits)
 
     def abandon(self) -> None:
         """Ends the training without pushing its last steps, because the script has wrapped another model."""
@@ -87,5 +87,5 @@ class RankUpdates(Updates):
         self.client.finish_training(0)
         # Only the model file can have the result, since the script has ended.
         if self.launcher.rank == 0 and not self.has_loaded_weights:
-            self._load_result(edits)
+            self.buffers.load_result(edits)
         self.check_finite()

@@ -14,7 +14,7 @@ from .._state import _model_file
 from .._state._layout import Flat
 from .._state._local_tensors import warn_if_untrained
 from .._state._measures import is_finite
-from .._state._progress import Loop, Place, Position
+from .._state._progress import Loop, Place
 from .._windlass import StudyComplete, WindlassError
 from . import round_errors
 from .scaling import SiteScaling
@@ -42,9 +42,9 @@ class Site(Updates):
         if self._validates_only:
             warn_if_untrained(self.replica)
 
-    def load_pulled(self) -> None:
-        super().load_pulled()
-        if not self._has_no_more_steps:
+    def _load_pulled(self) -> None:
+        super()._load_pulled()
+        if not self.pusher.has_no_more_steps:
             self._scaling.after_pull(self._applied_rounds())
 
     def _applied_rounds(self) -> int:
@@ -52,18 +52,13 @@ class Site(Updates):
             return applied
         if self.launcher.mode == "fedavg" and self._scaling.is_pending:
             # Below a combiner, only an unchanged model shows that a round was abandoned.
-            following = max(self._rounds_by_model.values(), default=self.step - 1) + 1
-            return self._rounds_by_model.setdefault(self._model_digest(), following)
-        return self.step
-
-    def _resume(self) -> None:
-        # After the last round, the server names no step. Resuming at step 0 would erase the saved positions.
-        if not self._has_no_more_steps:
-            super()._resume()
+            following = max(self._rounds_by_model.values(), default=self.pusher.step - 1) + 1
+            return self._rounds_by_model.setdefault(self.resumer.model_digest(), following)
+        return self.pusher.step
 
     def prepare_in_join(self) -> None:
         # A trained model expects features that are scaled with the means that the script has yet to ask for.
-        sees_trained_model = self._validates_only or self.step > 0 or self._has_no_more_steps
+        sees_trained_model = self._validates_only or self.pusher.step > 0 or self.pusher.has_no_more_steps
         if not (sees_trained_model and self.launcher.setup.has_more_means()):
             super().prepare_in_join()
 
@@ -71,12 +66,12 @@ class Site(Updates):
         with self._unless_complete():
             super()._prepare()
             while self._validates_only and not self.is_over:
-                if not self._has_no_more_steps:
+                if not self.pusher.has_no_more_steps:
                     self.client.drop_out(self.client.worker())
-                    self._record_step(self.client.pull(self.values))
+                    self.pusher.pull()
                     self._return_to_pulled()
                 self._after_pull()
-            if self._has_no_more_steps and not self.is_over:
+            if self.pusher.has_no_more_steps and not self.is_over:
                 self._after_pull()
 
     def begin_loop(self, state: list[Any], counts_steps: bool, saved: Sequence[Any]) -> Loop:
@@ -97,36 +92,19 @@ class Site(Updates):
 
     def end_epoch(self) -> None:
         super().end_epoch()
+        # An extended study continues from this state, and no safe point follows the last epoch.
         if self.progress.loop is None:
-            self._save_round(self._pushed_position)
+            self.resumer.save_round(self.resumer.pushed_position)
 
     def end_iteration(self, loop: Loop) -> None:
         super().end_iteration(loop)
         if not loop.counts_steps:
             position = self.progress.position(Place.LOOP)
-            self._save_round(position._replace(earlier_epochs=position.epochs))
-
-    def _save_round(self, position: Position) -> None:
-        """Saves the state that an extended study continues from. No safe point follows the last epoch."""
-        if self._snapshot_position.steps < self._pushed_position.steps == self.progress.steps:
-            self._save_snapshot(position)
-
-    def safe_point(self, place: Place) -> None:
-        if self.progress.position(place) != self._snapshot_position:
-            super().safe_point(place)
-
-    def _match_snapshot(self, position: Position, snapshot: dict[str, Any]) -> tuple[Position, bool]:
-        if snapshot and (self.launcher.has_epoch_rounds or position.place == Place.BATCH):
-            saved = Position(*snapshot["position"])
-            if saved.steps < position.steps:
-                # The update has counted, but the state after its steps is lost. A site's epochs need not
-                # match the rounds, so it repeats those steps.
-                return saved, False
-        return super()._match_snapshot(position, snapshot)
+            self.resumer.save_round(position._replace(earlier_epochs=position.epochs))
 
     def _adopt_loaded_weights(self) -> None:
         # Otherwise they are part of this site's next update.
-        if self.step and not self.progress.steps:
+        if self.pusher.step and not self.progress.steps:
             warn(
                 "ignored-weights",
                 "the script loaded weights after it joined, but it continues from the study's current model",
@@ -143,14 +121,17 @@ class Site(Updates):
         """Ends a round with a complete update. Returns False if that is known not to have counted."""
         places, applied = self.variables.places, self.client.applied_rounds()
         changed = [name for name in self.variables.statistics if delta[places[name]].any()]
-        self._constants.release(changed)
-        self._pushed_work, self._is_update_lost = work, not is_finite(delta)
+        self.buffers.release(changed)
+        self.pusher.work, self._is_update_lost = work, not is_finite(delta)
         with self._unless_complete():
             self._check_not_complete()
-            self._push([delta], examples, loss)
-            if applied is not None and not self._has_no_more_steps:
+            if self._is_update_lost:
+                self.pusher.discard()
+            else:
+                self.pusher.push([delta], examples, loss)
+            if applied is not None and not self.pusher.has_no_more_steps:
                 self._is_update_lost |= self.client.applied_rounds() == applied
-            self.load_pulled()
+            self._load_pulled()
             self._after_pull()
         return not self._is_update_lost
 
@@ -169,19 +150,19 @@ class Site(Updates):
                 "an update of this site arrived after its round had closed, so it does not count",
                 hint="if this recurs, ask the organizer for a longer `--round-deadline`",
             )
-        if self._has_no_more_steps:
+        if self.pusher.has_no_more_steps:
             self._receive_result()
         if not self.is_over:
-            self._validate()
+            self.own_model.validate(self.validate)
 
     def _receive_result(self) -> None:
         """Waits for the final model, and leaves. A restarted server may continue with a round instead."""
         self._check_not_complete()
-        self._record_step(self.client.result(self.values))
-        if not self._has_no_more_steps:
+        self.pusher.pull_result()
+        if not self.pusher.has_no_more_steps:
             return self._return_to_pulled()
-        self._load_exact(with_values=True, with_state=False)
-        self._validate(is_final=True)
+        self.buffers.load_exact(with_values=True, with_state=False)
+        self.own_model.validate(self.validate, is_final=True)
         self._leave()
         with contextlib.suppress(WindlassError):  # This site has what it needs.
             self.client.leave()
@@ -206,7 +187,7 @@ class Site(Updates):
                 time.sleep(_POLL_SECONDS)
             _model_file.load_into(self.replica, path, self.variables.names)
             # The file has the local tensors too, and a later download must get the same ones.
-            self._local_tensors.save()
+            self.own_model.save()
             self._leave()
 
     def mean(self, value: NDArray[np.float64], weight: float, key: str) -> NDArray[np.float64]:

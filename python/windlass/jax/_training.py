@@ -102,7 +102,7 @@ class Training:
         strategy, replica = self.strategy, self._replica
         self._wait()
         strategy.before_step()
-        if isinstance(strategy, Updates) and strategy.is_snapshot_current:
+        if isinstance(strategy, Updates) and strategy.resumer.is_snapshot_current:
             self._is_behind = False
         examples = 0 if self._is_filler else int(examples)
         if self._takes_local_steps and isinstance(loss, jax.Array):

@@ -15,7 +15,7 @@ def ends_epochs_together(strategy: Strategy) -> bool:
     """Whether a mean at the end of an epoch has the values of that epoch from all workers."""
     launcher = strategy.launcher
     if isinstance(strategy, Updates) and strategy.is_at_epoch_end:
-        return strategy.have_all_ended
+        return strategy.epoch_ends.have_all_ended
     return strategy.averages or launcher.is_lockstep and launcher.has_epoch_rounds
 
 

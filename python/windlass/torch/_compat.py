@@ -3,7 +3,9 @@
 If PyTorch renames one, a function here either raises, or gives an answer that costs only speed or a warning.
 """
 
-from collections.abc import Callable
+import operator
+from collections.abc import Callable, Iterable, Sequence
+from itertools import chain, repeat
 from typing import Any
 
 import torch
@@ -30,6 +32,9 @@ NEW_GROUP = getattr(torch.distributed, "distributed_c10d", None), "_new_process_
 COMPILED_PREFIX = "_orig_mod."
 # What `backward_pass_id` returns outside a backward pass.
 NO_BACKWARD_PASS = -1
+_REGISTRIES = "_modules", "_parameters", "_buffers"
+_registries_of = operator.itemgetter(*_REGISTRIES)
+_gradient_hooks_of = operator.attrgetter("_post_accumulate_grad_hooks")
 
 
 def warn_if_untested() -> None:
@@ -45,6 +50,14 @@ def warn_if_untested() -> None:
 def version_of(tensor: torch.Tensor) -> int:
     """Returns a number that every in-place operation on the tensor increases."""
     return 0 if tensor.is_inference() else tensor._version
+
+
+def versions_of(tensors: Sequence[torch.Tensor | None]) -> list[int]:
+    """Like `version_of` for each, with 0 for None."""
+    try:
+        return list(map(getattr, tensors, repeat("_version"), repeat(0)))
+    except RuntimeError:
+        return [0 if tensor is None else version_of(tensor) for tensor in tensors]
 
 
 def is_plain(value: Any) -> bool:
@@ -66,9 +79,54 @@ def owns_memory(gradient: torch.Tensor) -> bool:
     return bool(use_count(storage._cdata) <= 2)
 
 
-def may_have_gradient_hooks(parameter: torch.Tensor) -> bool:
-    """Whether a hook may run after the parameter's gradient has been accumulated."""
-    return bool(getattr(parameter, "_post_accumulate_grad_hooks", True))
+def gradient_hook_count(parameters: Iterable[torch.Tensor]) -> int | None:
+    """Returns how many hooks run after the parameters' gradients are accumulated, if that is known."""
+    try:
+        return sum(map(len, filter(None, map(_gradient_hooks_of, parameters))))
+    except AttributeError:
+        return None
+
+
+def flattened(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
+    """Joins dense tensors in one dimension, without a call from Python for each. One alone is not copied."""
+    with torch._C._DisableAutocast():
+        flat: torch.Tensor = torch._utils._flatten_dense_tensors(tensors)  # type: ignore[no-untyped-call]
+    return flat
+
+
+def concatenated(vectors: list[torch.Tensor]) -> torch.Tensor:
+    """Like `torch.cat`, which rejects some types under autocast."""
+    with torch._C._DisableAutocast():
+        return torch.cat(vectors)
+
+
+def unflattened(flat: torch.Tensor, like: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+    """Returns views of a flat tensor with the shapes of these, none of which may be empty."""
+    return list(torch._utils._unflatten_dense_tensors(flat, like))  # type: ignore[no-untyped-call]
+
+
+def copy_each(targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor]) -> None:
+    """Like `copy_` for each pair, with few kernels on a GPU."""
+    torch._foreach_copy_(list(targets), list(sources))
+
+
+def entry_lister(roots: Sequence[nn.Module]) -> Callable[[], list[Any]] | None:
+    """Returns a function that lists the modules' submodules, parameters and buffers, and their names.
+
+    It runs no Python code for a module. There is none if a module keeps or lists those in its own way.
+    """
+    attributes = [vars(module) for root in roots for module in root.modules()]
+    methods = ("named_parameters", "named_buffers")
+    if any(getattr(type(root), name) is not getattr(nn.Module, name) for root in roots for name in methods):
+        return None
+    if not all(isinstance(own.get(name), dict) for own in attributes for name in _REGISTRIES):
+        return None
+
+    def list_entries() -> list[Any]:
+        registries = list(filter(None, chain.from_iterable(map(_registries_of, attributes))))
+        return [*chain.from_iterable(registries), *chain.from_iterable(map(dict.values, registries))]
+
+    return list_entries
 
 
 def backward_pass_id() -> int:

@@ -29,6 +29,11 @@ class Patch:
         self._handler: Function | None = None
         self._replacement: Any = None
 
+    @property
+    def is_installed(self) -> bool:
+        """Whether calls are being forwarded."""
+        return self._handler is not None
+
     def install(self, handler: Function) -> None:
         """Starts forwarding calls."""
         assert self._handler is None, f"{self.name} is already patched"
@@ -77,7 +82,8 @@ CREATION = [Patch(kind, "__new__") for kind in (Optimizer, LRScheduler, torch.am
 BACKWARD = Patch(torch.autograd, "backward", torch.compiler.disable)
 LOAD_STATE_DICT = Patch(nn.Module, "load_state_dict")
 # A global forward hook sees no keyword arguments, and makes torch.compile warn.
-MODULE_CALL = Patch(nn.Module, "__call__")
+# Each of these is installed for only a few steps.
+MODULE_CALL, NEXT_MODULE_CALL = Patch(nn.Module, "__call__"), Patch(nn.Module, "__call__")
 LOADER_LENGTH = Patch(DataLoader, "__len__")
 LOADER_ITER = Patch(DataLoader, "__iter__")
 LOADER_NEXT = Patch(_compat.LoaderIterator, "__next__")

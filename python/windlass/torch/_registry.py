@@ -20,6 +20,8 @@ _objects = {kind: weakref.WeakValueDictionary[int, Any]() for kind in _KINDS}
 _numbers = itertools.count()
 _numbers_by_lines: dict[tuple[tuple[str, int], ...], int] = {}
 _first_numbers = weakref.WeakKeyDictionary[LRScheduler, int]()
+# Called when the script begins to create an optimizer.
+on_optimizer: Callable[[], None] | None = None
 
 
 def install() -> None:
@@ -37,6 +39,8 @@ def install() -> None:
 def _record(value: T) -> T:
     number = next(_numbers)
     _objects[next(kind for kind in _KINDS if isinstance(value, kind))][number] = value
+    if isinstance(value, torch.optim.Optimizer) and on_optimizer is not None:
+        on_optimizer()
     if isinstance(value, LRScheduler):
         lines = tuple((frame.f_code.co_filename, frame.f_lineno) for frame in user_frames())
         _first_numbers[value] = _numbers_by_lines.setdefault(lines, number)
@@ -65,7 +69,7 @@ def optimizers() -> list[torch.optim.Optimizer]:
 
 def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
     """Returns the tensors that an optimizer updates."""
-    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+    return list(itertools.chain.from_iterable(group["params"] for group in optimizer.param_groups))
 
 
 def schedulers_of(optimizer: torch.optim.Optimizer) -> list[LRScheduler]:

@@ -27,16 +27,40 @@ import torch
 from torch import Tensor
 
 from .._errors import refused
+from .._state._layout import Flat
+from . import _buckets
+from ._buckets import buckets_of, fill, flat_of
+from ._compat import copy_each, unflattened
 
 T = TypeVar("T")
 
 _BLOCKING_VARIABLE = "WINDLASS_BLOCKING_COPIES"
-# PyTorch rounds pinned allocations up to a power of two.
-_BUCKET_BYTES = 16 << 20
 _ALIGNMENT_BYTES = 64
 
 
-class Download:
+class QueuedWork:
+    """The work that this thread has queued so far on the devices to which copies are asynchronous."""
+
+    def __init__(self, tensors: Iterable[Tensor]) -> None:
+        self._events = [_current_stream(device).record_event() for device in _asynchronous_devices(tensors)]
+
+    def is_done(self) -> bool:
+        """Whether waiting would return at once."""
+        self._events = [event for event in self._events if not event.query()]
+        return not self._events
+
+    def synchronize(self) -> None:
+        """Waits for it."""
+        while self._events:
+            self._events.pop().synchronize()
+
+    def wait_unless_done(self) -> None:
+        """Like `synchronize`, for work that is usually done."""
+        if not self.is_done():
+            self.synchronize()
+
+
+class Download(QueuedWork):
     """Copies of tensors on their way to the host. A tensor that is on the CPU stands for itself."""
 
     def __init__(
@@ -44,24 +68,20 @@ class Download:
     ) -> None:
         """Starts to copy `prepare(tensor)` for each in turn. That must keep shape, dtype and device."""
         self._copies: list[Tensor] = []
-        for tensor, pinned in zip(tensors, _staging_for(tensors), strict=True):
-            source = prepare(tensor)
+        buckets = [tensors[bucket] for bucket in buckets_of(tensors)]
+        for bucket, pinned in zip(buckets, _staging_for(buckets), strict=True):
+            sources = list(map(prepare, bucket))
             if pinned is None:
-                self._copies.append(source.cpu())
+                self._copies += (source.cpu() for source in sources)
+            elif len(sources) == 1:
+                self._copies.append(_start_download(pinned.view(bucket[0].shape), sources[0]))
             else:
-                # PyTorch would conjugate or negate on the host, before the copy has arrived.
-                self._copies.append(pinned.copy_(source.resolve_conj().resolve_neg(), non_blocking=True))
-        self._events = [_current_stream(device).record_event() for device in _asynchronous_devices(tensors)]
-
-    def is_done(self) -> bool:
-        """Whether `wait` would return at once."""
-        self._events = [event for event in self._events if not event.query()]
-        return not self._events
+                self._copies += unflattened(_start_download(pinned, flat_of(sources)), sources)
+        super().__init__(bucket[0] for bucket in buckets)
 
     def wait(self) -> list[Tensor]:
         """Returns the copies, once they are complete (rule 2)."""
-        while self._events:
-            self._events.pop().synchronize()
+        self.synchronize()
         return self._copies
 
 
@@ -72,11 +92,45 @@ def download(tensors: Sequence[Tensor], prepare: Callable[[Tensor], Tensor] = Te
     return Download(tensors, prepare).wait()
 
 
+def download_flat(buckets: Sequence[Sequence[Tensor]]) -> list[Tensor]:
+    """Like `download`, for `flat_of` each bucket. The device holds only one of those at a time."""
+    pairs = zip(map(flat_of, buckets), _staging_for(buckets), strict=True)
+    copies = [flat.cpu() if pinned is None else _start_download(pinned, flat) for flat, pinned in pairs]
+    QueuedWork(bucket[0] for bucket in buckets).synchronize()
+    return copies
+
+
+class Filling:
+    """Copies into given tensors on the host, which need no staging if they are pinned."""
+
+    def __init__(self) -> None:
+        self._staged: list[tuple[Tensor, Tensor]] = []
+        self._work: dict[torch.device, QueuedWork] = {}
+
+    def add(self, target: Tensor, source: Tensor) -> None:
+        """Starts to copy a flat tensor."""
+        if not _is_asynchronous(source.device):
+            target.copy_(source)
+            return
+        pinned = target if target.is_pinned() else next(_staging_for([[source]]))
+        assert pinned is not None
+        _start_download(pinned, source)
+        self._staged += [] if pinned is target else [(target, pinned)]
+        self._work[source.device] = QueuedWork([source])
+
+    def wait(self) -> None:
+        """Completes the copies."""
+        for work in self._work.values():
+            work.wait_unless_done()
+        for target, pinned in self._staged:
+            target.copy_(pinned)
+
+
 def upload(targets: Sequence[Tensor], sources: Sequence[Tensor], is_final: bool = False) -> None:
     """Copies host tensors into the targets, in the targets' dtypes, without waiting for a device.
 
-    Later work on the current stream sees the new contents (rule 1). `is_final` promises that the sources come
-    from this module if they are pinned, and will not change again, so that they need no staging (rule 4).
+    Later work on the current stream sees the new contents (rule 1). `is_final` promises that pinned sources
+    stay as they are until the copies are complete, so that they need no staging (rules 2 and 4).
     """
     staged = []
     for target, source in zip(targets, sources, strict=True):
@@ -86,17 +140,51 @@ def upload(targets: Sequence[Tensor], sources: Sequence[Tensor], is_final: bool 
             target.copy_(source, non_blocking=True)
         else:
             staged.append((target, source))
-    for (target, source), pinned in zip(staged, _staging_for([pair[0] for pair in staged]), strict=True):
+    groups = [staged[bucket] for bucket in buckets_of([target for target, _ in staged])]
+    buckets = [[target for target, _ in group] for group in groups]
+    for group, bucket, pinned in zip(groups, buckets, _staging_for(buckets), strict=True):
         assert pinned is not None
-        target.copy_(pinned.copy_(source), non_blocking=True)
+        if len(bucket) == 1:
+            bucket[0].copy_(pinned.view(bucket[0].shape).copy_(group[0][1]), non_blocking=True)
+        else:
+            copy_each(unflattened(pinned, bucket), [source for _, source in group])
+            upload_flat(bucket, pinned, is_final=True)
+
+
+def upload_flat(bucket: Sequence[Tensor], flat: Tensor, is_final: bool = False) -> None:
+    """Like `upload`, from the flat form of a bucket."""
+    first = bucket[0]
+    if first.is_cpu:
+        fill(bucket, flat)
+    elif len(bucket) == 1:
+        upload(bucket, [flat.view(first.shape)], is_final)
+    else:
+        upload([copy := torch.empty_like(flat, dtype=first.dtype, device=first.device)], [flat], is_final)
+        fill(bucket, copy)
 
 
 def empty_on_host(targets: Sequence[Tensor]) -> list[Tensor]:
     """Returns uninitialized contiguous tensors, to be filled and then uploaded with `is_final`."""
     return [
-        torch.empty(target.shape, dtype=target.dtype, device="cpu") if pinned is None else pinned
-        for target, pinned in zip(targets, _staging_for(targets), strict=True)
+        torch.empty(target.shape, dtype=target.dtype, device="cpu")
+        if pinned is None
+        else pinned.view(target.shape)
+        for target, pinned in zip(targets, _staging_for([[target] for target in targets]), strict=True)
     ]
+
+
+def pinned_floats(size: int, tensors: Iterable[Tensor]) -> Flat | None:
+    """Returns an uninitialized array that these tensors' devices can copy asynchronously, if they do that."""
+    for device in _asynchronous_devices(tensors):
+        with _on_device(device):
+            return torch.empty(size, dtype=torch.float32, device="cpu", pin_memory=True).numpy()
+    return None
+
+
+def free_bytes(device: torch.device) -> int | None:
+    """Returns the memory that no process has reserved, if the device reports that."""
+    find = getattr(torch.get_device_module(device), "mem_get_info", None) if _has_streams(device) else None
+    return None if find is None else int(find(device)[0])
 
 
 def wait_for_streams(tensors: Iterable[Tensor]) -> None:
@@ -139,33 +227,46 @@ def future_for(tensors: Iterable[Tensor]) -> tuple[torch.futures.Future[Any], Ca
     return future, set_result if devices else future.set_result
 
 
-def mark_ready(tensor: Tensor) -> None:
-    """Lets a `DownloadQueue` use a tensor later, when another stream may be the current one (rule 5)."""
-    if not tensor.is_cpu and _has_streams(device := tensor.device):
-        if _is_asynchronous(device):
-            _side_stream(device).wait_stream(_current_stream(device))
-        else:
-            _current_stream(device).synchronize()
+class Producers:
+    """The streams on which hooks have found their tensors, which need not be the same (rule 5)."""
+
+    def __init__(self, *tensors: Tensor) -> None:
+        self._streams: set[Any] = set()
+        for tensor in tensors:
+            self.add(tensor)
+
+    def add(self, tensor: Tensor) -> None:
+        """Adds the current stream of a tensor's device."""
+        if not tensor.is_cpu and _has_streams(device := tensor.device):
+            self._streams.add(_current_stream(device))
+
+    def mark_ready(self) -> None:
+        """Lets a `DownloadQueue` use what has been computed on them, whichever stream is current then."""
+        while self._streams:
+            if _is_asynchronous((stream := self._streams.pop()).device):
+                _side_stream(stream.device).wait_stream(stream)
+            else:
+                stream.synchronize()
 
 
 class DownloadQueue:
-    """A queue that downloads tensors in buckets on a side stream, while the device computes further ones.
+    """A queue that downloads `flat_of` each bucket on a side stream, while the device computes further ones.
 
-    A tensor must not change until its copy has been taken. The copy of a sparse tensor is dense.
+    A tensor must not change until its copy has been taken.
     """
 
     def __init__(self) -> None:
-        self._bucket: list[Tensor] = []
-        self._bucket_bytes = 0
+        self._pending: list[Sequence[Tensor]] = []
+        self._pending_bytes = 0
         # Each download keeps its tensors alive (rule 3).
-        self._started: deque[tuple[Download, list[Tensor]]] = deque()
+        self._started: deque[tuple[Download, list[Sequence[Tensor]]]] = deque()
 
-    def put(self, tensor: Tensor) -> None:
-        """Adds a tensor that the current stream has computed, or that `mark_ready` has been called for."""
-        mark_ready(tensor)
-        self._bucket.append(tensor)
-        self._bucket_bytes += _dense_bytes(tensor)
-        if self._bucket_bytes >= _BUCKET_BYTES:
+    def put(self, bucket: Sequence[Tensor]) -> None:
+        """Adds tensors that the current stream has computed, or that `Producers` has marked as ready."""
+        Producers(bucket[0]).mark_ready()
+        self._pending.append(bucket)
+        self._pending_bytes += sum(map(Tensor.numel, bucket)) * bucket[0].element_size()
+        if 2 * self._pending_bytes >= _buckets.DEVICE_BYTES:
             self._start()
 
     def take_arrived(self) -> list[Tensor]:
@@ -177,7 +278,7 @@ class DownloadQueue:
 
     def take_rest(self) -> Iterator[list[Tensor]]:
         """Yields the remaining copies, each bucket as soon as it has arrived."""
-        if self._bucket:
+        if self._pending:
             self._start()
         while self._started:
             yield self._take_bucket()
@@ -188,34 +289,36 @@ class DownloadQueue:
         return copies
 
     def _start(self) -> None:
-        tensors, self._bucket, self._bucket_bytes = self._bucket, [], 0
-        with _on_streams(map(_side_stream, _asynchronous_devices(tensors))):
-            self._started.append((Download(tensors, lambda tensor: tensor.detach().to_dense()), tensors))
+        buckets, self._pending, self._pending_bytes = self._pending, [], 0
+        with _on_streams(map(_side_stream, _asynchronous_devices(bucket[0] for bucket in buckets))):
+            self._started.append((Download(list(map(flat_of, buckets))), buckets))
 
 
-def _staging_for(tensors: Sequence[Tensor]) -> Iterator[Tensor | None]:
-    """Yields uninitialized pinned memory like each tensor, or None if it is not copied asynchronously."""
-    sizes = [
-        -(-max(_dense_bytes(t), 1) // _ALIGNMENT_BYTES) * _ALIGNMENT_BYTES
-        if _is_asynchronous(t.device)
-        else 0
-        for t in tensors
+def _start_download(pinned: Tensor, source: Tensor) -> Tensor:
+    # PyTorch would conjugate or negate on the host, before the copy has arrived.
+    return pinned.copy_(source.resolve_conj().resolve_neg(), non_blocking=True)
+
+
+def _staging_for(buckets: Sequence[Sequence[Tensor]]) -> Iterator[Tensor | None]:
+    """Yields flat pinned memory for each bucket, or None if it is not copied asynchronously."""
+    lengths = [
+        sum(map(Tensor.numel, bucket)) * bucket[0].element_size()
+        if _is_asynchronous(bucket[0].device)
+        else None
+        for bucket in buckets
     ]
+    sizes = [0 if n is None else -(-max(n, 1) // _ALIGNMENT_BYTES) * _ALIGNMENT_BYTES for n in lengths]
     free, remaining = None, sum(sizes)
-    for tensor, size in zip(tensors, sizes, strict=True):
-        if not size:
+    for bucket, length, size in zip(buckets, lengths, sizes, strict=True):
+        if length is None:
             yield None
             continue
         if free is None or len(free) < size:
-            length = max(size, min(remaining, _BUCKET_BYTES))
-            with _on_device(tensor.device):
-                free = torch.empty(length, dtype=torch.uint8, device="cpu", pin_memory=True)
-        yield free[: _dense_bytes(tensor)].view(tensor.dtype).view(tensor.shape)
+            with _on_device(bucket[0].device):
+                total = max(size, min(remaining, _buckets.DEVICE_BYTES))
+                free = torch.empty(total, dtype=torch.uint8, device="cpu", pin_memory=True)
+        yield free[:length].view(bucket[0].dtype)
         free, remaining = free[size:], remaining - size
-
-
-def _dense_bytes(tensor: Tensor) -> int:
-    return tensor.numel() * tensor.element_size()
 
 
 def _devices_with_streams(tensors: Iterable[Tensor]) -> list[torch.device]:

@@ -13,6 +13,7 @@ from ..._batches import Batch, Epoch, deliver
 from ..._errors import refused, warn
 from ..._runtime._launcher import world_size
 from ..._runtime._plain_loops import Length, counts_batches, length_of_training
+from ..._runtime._replace import replaced
 from ..._state._progress import Cursor
 from ..._strategies import Average
 from .._exchange._average import AverageTraining
@@ -39,7 +40,7 @@ class TrainingEpoch:
     _length = Length.UNKNOWN
     # What `PartitionedLoader.pace` has returned, if the script's schedulers are to follow that.
     _pace: Fraction | None = None
-    # The batches that `_pass_over` has omitted.
+    # The batches that this worker omits because the script has skipped as many at the epoch's start.
     _passed_over = 0
 
     def __init__(self, loader: "PartitionedLoader", training: Training, completed: list[int]) -> None:
@@ -68,7 +69,7 @@ class TrainingEpoch:
                     if self._cursor is not None and self._cursor.has_trained:
                         continue
                     if not (may_queue and may_read_ahead()):
-                        if self._may_get_all and not (yield from self._read_rest_unless_trained(batch)):
+                        if self._may_get_all and not (yield from self._read_until_trained(batch, delivery)):
                             return
                         continue
                     prefetch = self._begin_prefetch(delivery)
@@ -91,7 +92,7 @@ class TrainingEpoch:
         finally:
             self._training.unpartitioned_loops.remove(on_training)
 
-    def _read_rest_unless_trained(self, first: Batch) -> Generator[Any, None, bool]:
+    def _read_until_trained(self, first: Batch, delivery: Iterator[Batch]) -> Generator[Any, None, bool]:
         """Yields all other batches, to a loop that has not trained on its first.
 
         If it has only skipped some, the first that it trains on replaces that one, and this returns True.
@@ -107,8 +108,12 @@ class TrainingEpoch:
         def resume() -> None:
             strategy.progress.reopen_epoch(cursor)
             training.on_batch(self, first)
-            if isinstance(strategy, Average):
-                strategy.may_repeat_batch, strategy.pace = True, strategy.pace._replace(skipped_first=skipped)
+            if isinstance(source, IndexEpoch | BalancedEpoch):
+                source.reload()
+            common = self._align(skipped, delivery) if isinstance(strategy, Average) else skipped
+            # One process would not train on this worker's part of those.
+            workers = 1 if self._loader.division is Division.OWN else world_size()
+            self._passed_over = strategy.progress.batches_to_skip = max((common + 1) // workers - 1, 0)
 
         with self._unpartitioned(on_training=resume):
             for data in self._loader.read_rest(source, self._loaded):
@@ -120,19 +125,24 @@ class TrainingEpoch:
             return False
         if min(skipped, training.step_count - steps_before) > _COLLECTED_MAX:
             _refuse_training()
-        self._pass_over(skipped)
-        if isinstance(source, IndexEpoch | BalancedEpoch):
-            source.reload()
         return True
 
-    def _pass_over(self, skipped: int) -> None:
-        """Omits this worker's part of the first batches, which the script has skipped on every worker."""
-        strategy = self._training.strategy
-        if isinstance(strategy, Average):
-            strategy.pace = strategy.pace._replace(skipped_first=0)
-            skipped = min(pace.skipped_first for pace in strategy.paces)
-        workers = 1 if self._loader.division is Division.OWN else world_size()
-        self._passed_over = strategy.progress.batches_to_skip = max((skipped + 1) // workers - 1, 0)
+    def _align(self, skipped: int, delivery: Iterator[Batch]) -> int:
+        """Sits out until all workers have the same batch number. Returns how many they have all skipped."""
+        strategy, common = self._training.strategy, 0
+        assert isinstance(strategy, Average)
+        strategy.may_repeat_batch = True
+        while skipped:
+            strategy.pace = strategy.pace._replace(skipped_first=skipped)
+            if self._training.sit_out():
+                # The forward pass has run, so this is no place for a checkpoint.
+                with replaced(strategy, is_in_step=True), replaced(self, _skips=None):
+                    skipped = 0 if next(delivery, None) is None else skipped - 1
+            else:
+                least = min(pace.skipped_first for pace in strategy.paces) or 1
+                skipped, common = skipped - least, common + least
+        strategy.pace = strategy.pace._replace(skipped_first=0)
+        return common
 
     def _begin_prefetch(self, delivery: Generator[Batch, None, None]) -> Prefetch:
         prefetch = Prefetch(self._training.strategy, self._epoch, delivery, self._training.sit_out)
@@ -160,6 +170,7 @@ class TrainingEpoch:
         training = self._training
         if isinstance(training, AverageTraining):
             self._skips = Skips(training, self._epoch.source)
+            training.strategy.pace = training.strategy.pace._replace(loaded_ahead=0)
         if training.schedules is None:
             training.scheduler_steps.find()
         if training.between_epochs is not None:

@@ -59,19 +59,15 @@ class DdpReplica(TorchReplica):
     """The tensors that DDP would keep equal. Frozen parameters are equal already."""
 
     def __init__(self, models: Sequence[Wrapped], parameters_min: int = 0) -> None:
-        self._trained: dict[str, torch.Tensor] = {}
         modules = list({id(model.module): model.module for model in models}.values())
         super().__init__(modules, [], "mean" if any(model.shares_buffers for model in models) else "own")
         ids = set[int]().union(*(model.trained for model in models))
-        self._trained = {name: p for name, p in super().parameters().items() if id(p) in ids}
+        self._trained = self._fixed_parameters = {n: p for n, p in self.parameters().items() if id(p) in ids}
         self.is_on_host &= all(parameter.is_cpu for parameter in self._trained.values())
         self.rounds_parameters |= any(p.element_size() < 4 for p in self._trained.values())
         if sum(parameter.numel() for parameter in self._trained.values()) < parameters_min:
             # The number of shards was fixed before the model was known, and each needs a part.
             self._trained[_PADDING] = torch.zeros(parameters_min)
-
-    def parameters(self) -> dict[str, torch.Tensor]:
-        return self._trained
 
     def _all_kinds(self) -> dict[str, Kind]:
         # A script may freeze parameters for a part of each step, as a GAN does.
@@ -79,12 +75,12 @@ class DdpReplica(TorchReplica):
 
     def has_its_parameters(self) -> bool:
         """Whether the trained parameters are still part of the modules."""
-        current = {id(parameter) for parameter in super().parameters().values()}
+        current = {id(parameter) for parameter in self._listed()[0].values()}
         return all(id(p) in current for name, p in self._trained.items() if name != _PADDING)
 
     def _saved(self) -> dict[str, torch.Tensor]:
         """Omits the frozen parameters if there are many, as in the base model of LoRA."""
         trained = {id(parameter) for parameter in self._trained.values()}
-        frozen = {id(p): p.numel() for p in super().parameters().values() if id(p) not in trained}
+        frozen = {id(p): p.numel() for p in self._listed()[0].values() if id(p) not in trained}
         omitted = frozen if sum(frozen.values()) > FROZEN_MAX and self.has_its_parameters() else {}
         return {key: tensor for key, tensor in super()._saved().items() if id(tensor) not in omitted}

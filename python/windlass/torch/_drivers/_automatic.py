@@ -8,7 +8,6 @@ from typing import Any
 
 import torch
 from torch import nn
-from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.optim import Optimizer
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SequentialSampler
 
@@ -50,12 +49,15 @@ class Automatic(Joined):
         self._is_site: bool = worker_settings()["is_site"]
         # The trainers that stop when this site's run ends.
         self._attached: weakref.WeakSet[Any] = weakref.WeakSet()
-        self._forward_hook = register_module_forward_pre_hook(self._before_forward)
+        _registry.on_optimizer = self._await_forward
+        if _registry.optimizers():
+            self._await_forward()
         _patches.LOADER_ITER.install(self._iterate)
         _patches.SCALER_SCALE.install(remember_unscaled)
 
     def deactivate(self) -> None:
-        self._forward_hook.remove()
+        _registry.on_optimizer = None
+        _patches.NEXT_MODULE_CALL.undo()
         _patches.LOADER_ITER.undo()
         _patches.SCALER_SCALE.undo()
         super().deactivate()
@@ -66,6 +68,7 @@ class Automatic(Joined):
         if not (_may_train(loader) and _registry.optimizers()):
             return iterate(loader)
         self.join_if_ready(loader)
+        self._await_forward()
         partitioned = _counterpart(loader)
         modules = [] if self.training is None else self.training.replica.modules
         if modules and not partitioned.has_trained and not any(module.training for module in modules):
@@ -113,17 +116,37 @@ class Automatic(Joined):
         _scheduler_steps.on_length_told()
         return partitioned.length_for_script(averages)
 
-    def _before_forward(self, module: nn.Module, _: Any) -> None:
-        if torch.compiler.is_compiling():
-            return
-        if torch.is_grad_enabled() and module.training:
+    def _await_forward(self) -> None:
+        """Observes the calls of modules until none matters, because that doubles the cost of a small one."""
+        if not _patches.NEXT_MODULE_CALL.is_installed:
+            _patches.NEXT_MODULE_CALL.install(self._call)
+
+    def _call(self, call: Callable[..., Any], module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
+        if not torch.compiler.is_compiling():
+            self._before_forward(module)
+        return call(module, *args, **kwargs)
+
+    def _before_forward(self, module: nn.Module) -> None:
+        is_for_training = torch.is_grad_enabled() and module.training
+        if is_for_training:
             self.join_if_ready()
-            if isinstance(training := self.training, Training) and training.between_epochs is not None:
-                training.between_epochs.before_training()
-        elif self.training is not None and module in self.training.replica.modules:
+        between = self.training.between_epochs if isinstance(self.training, Training) else None
+        if is_for_training and between is not None:
+            between.before_training()
+        elif not is_for_training and self.training is not None and module in self.training.replica.modules:
             # If the script accumulates gradients, no step may follow its last batch.
             for prefetch in self._prefetches():
                 prefetch.end_if_trained()
+        awaits_training = between is not None and between.awaits_training
+        if not (awaits_training or self._new_optimizers() or self._prefetches() and not is_for_training):
+            _patches.NEXT_MODULE_CALL.undo()
+
+    def backward(self, run_backward: Callable[[], None], roots: Any) -> None:
+        super().backward(run_backward, roots)
+        if self._new_optimizers() or any(prefetch.may_be_at_end for prefetch in self._prefetches()):
+            self._await_forward()
+        else:
+            _patches.NEXT_MODULE_CALL.undo()
 
     def after_step(self, optimizer: Optimizer) -> None:
         if (training := self.training) is not None and training.nested_steps == 1:

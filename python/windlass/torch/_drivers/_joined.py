@@ -9,8 +9,8 @@ from torch.optim import Optimizer
 from ..._runtime._launcher import launcher
 from .. import _graphs
 from .._data._loader import PartitionedLoader
-from .._exchange._early import gradient_state, has_changed
 from .._exchange._events import TrainingEvents
+from .._exchange._flat import GradientStates
 from .._exchange._prefetch import Prefetch
 from .._exchange._training import Training
 from .._islands._group import is_island
@@ -73,9 +73,9 @@ class Joined(TorchDriver):
         self.join_if_ready()
         training = self.training
         parameters = [*training.replica.parameters().values()] if training and training.averages else []
-        before = list(map(gradient_state, parameters))
+        before = GradientStates.of(parameters)
         run_backward()
-        if any(map(has_changed, parameters, before)):
+        if any(before.changes(GradientStates.of(parameters))):
             raise _graphs.lost_replays("a backward() that has to average the gradients")
 
     def check_captured_step(self, optimizer: Optimizer) -> None:

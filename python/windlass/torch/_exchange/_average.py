@@ -1,7 +1,9 @@
 """Averages a PyTorch model's gradients over all workers by the time that `backward()` returns."""
 
+import functools
+import operator
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import numpy as np
@@ -15,14 +17,15 @@ from ..._strategies import Average
 from .. import _compat, _registry
 from .._model._replica import TorchReplica
 from .._steps import Closure
-from .._transfer import mark_ready
-from ._early import EarlySending, gradient_state, has_changed
+from .._transfer import Producers
+from ._early import EarlySending
+from ._flat import GradientLayout, GradientStates, own_gradient
 from ._in_place import Exchange
 from ._loss import LossCheck, is_check_due
 from ._shown_loss import shown_loss
 from ._training import Training
 
-Parameters = dict[str, torch.Tensor]
+_exists = functools.partial(operator.is_not, None)
 
 
 class AverageTraining(Training):
@@ -37,6 +40,7 @@ class AverageTraining(Training):
     def __init__(self, strategy: Average, replica: TorchReplica) -> None:
         super().__init__(strategy, replica)
         self._structure = list(map(id, replica.parameters().values()))
+        self._layout = GradientLayout(replica.parameters())
         self._loss_check = LossCheck()
         strategy.catch_up = self._catch_up
         # Activation checkpointing looks up rows during the backward pass, for which the client must be free.
@@ -50,14 +54,19 @@ class AverageTraining(Training):
         self._has_local_gradients = self.has_deferred_exchanges = False
         self._trained_batches = 0
         # The gradient tensors of the last exchange, and the optimizers that have stepped since.
-        self._averaged: weakref.WeakValueDictionary[int, torch.Tensor] = weakref.WeakValueDictionary()
+        self._averaged: list[weakref.ref[torch.Tensor]] = []
         self._stepped: weakref.WeakSet[Optimizer] = weakref.WeakSet(replica.state.optimizers())
 
-    def check_structure(self, parameters: Parameters) -> None:
+    def check_structure(self, parameters: Mapping[str, torch.Tensor]) -> None:
         """Treats new layers like loaded weights, because each worker has initialized its own."""
         if (structure := list(map(id, parameters.values()))) != self._structure:
             self._structure = structure
             self.strategy.weights_loaded()
+
+    def _current_layout(self) -> GradientLayout:
+        if not self._layout.fits(parameters := self.replica.parameters()):
+            self._layout = GradientLayout(parameters)
+        return self._layout
 
     def _weight(self) -> int:
         return min((batch.examples for batch in self._current_batches()), default=1)
@@ -111,21 +120,19 @@ class AverageTraining(Training):
         self.steps.before_backward()
         reported = self.steps.loss_before_step(loss)
         if isinstance(reported, torch.Tensor):
-            mark_ready(reported)
-        # Listing the parameters is a large part of a small model's step, so it is done only once here.
-        named = self.replica.parameters()
-        parameters = named.values()
-        before = [gradient_state(parameter) for parameter in parameters]
+            Producers(reported).mark_ready()
+        layout = self._current_layout()
+        before = GradientStates.of(layout.parameters)
         is_local = self.is_accumulating and all(batch.is_even for batch in self._current_batches())
         if is_local:
             exchange = None
             run_backward()
         else:
             exchange = self._early.run(
-                run_backward, roots, _trained(named), lambda: self._begin(named, self._weight(), reported)
+                run_backward, roots, layout, before, lambda: self._begin(layout, self._weight(), reported)
             )
             self.strategy.has_overlapped |= exchange is not None
-        if exchange is None and not any(map(has_changed, parameters, before)):
+        if exchange is None and not any(before.changes(GradientStates.of(layout.parameters))):
             return
         self._has_used_batches = True
         if is_local:
@@ -133,8 +140,18 @@ class AverageTraining(Training):
             self._has_local_gradients = self.has_deferred_exchanges = True
         else:
             shown = shown_loss(roots) if self.scheduler_steps.adapts else None
-            self._finish(exchange or self._begin(named, self._weight(), reported), shown)
+            self._finish(exchange or self._begin(layout, self._weight(), reported), shown)
+            self._align_prefetches()
         self.steps.on_backward(loss)
+
+    def _align_prefetches(self) -> None:
+        """A worker that has loaded further ahead than another has skipped the epoch's first batches."""
+        strategy = self.strategy
+        while strategy.pace.loaded_ahead > min(pace.loaded_ahead for pace in strategy.paces):
+            strategy.pace = strategy.pace._replace(loaded_ahead=strategy.pace.loaded_ahead - 1)
+            self.prefetches[-1].pass_skipped()
+            self._exchange(self._weight())
+            self._has_used_batches = True
 
     @diagnostic()
     def _check_loss(self, loss: Any) -> None:
@@ -169,11 +186,10 @@ class AverageTraining(Training):
 
     def _average_remaining(self, optimizer: Optimizer) -> None:
         """Averages gradients that `no_sync` has left, or that the script has set by hand."""
-        gradients = [p.grad for p in _registry.parameters_of(optimizer) if p.grad is not None]
-        is_set_by_hand = optimizer in self._stepped or any(id(g) not in self._averaged for g in gradients)
-        is_edited = gradients and all(
-            id(g) not in self._averaged and _compat.version_of(g) for g in gradients
-        )
+        gradients: list[Any] = list(filter(_exists, map(own_gradient, _registry.parameters_of(optimizer))))
+        averaged = set(map(id, map(operator.call, self._averaged)))
+        is_set_by_hand = optimizer in self._stepped or not averaged.issuperset(map(id, gradients))
+        is_edited = gradients and all(id(g) not in averaged and _compat.version_of(g) for g in gradients)
         if is_edited and not self._has_local_gradients and self.strategy.launcher.size > 1:
             warn(
                 "local-clipping",
@@ -201,13 +217,12 @@ class AverageTraining(Training):
         self._count_step(optimizer)
         self.strategy.after_step(0)
 
-    def _begin(self, parameters: Parameters, weight: int, loss: Loss | None) -> Exchange:
-        self.check_structure(parameters)
-        trained = list(_trained(parameters).values())
-        return Exchange(self.strategy, trained, weight, self.steps.take_examples(), loss)
+    def _begin(self, layout: GradientLayout, weight: int, loss: Loss | None) -> Exchange:
+        self.check_structure(layout.named)
+        return Exchange(self.strategy, layout, weight, self.steps.take_examples(), loss)
 
     def _exchange(self, weight: int) -> None:
-        self._finish(self._begin(self.replica.parameters(), weight, self.steps.loss_before_step()))
+        self._finish(self._begin(self._current_layout(), weight, self.steps.loss_before_step()))
 
     def _finish(self, exchange: Exchange, loss: torch.Tensor | None = None) -> None:
         optimizers = [o for o in _registry.optimizers() if o in self._stepped]
@@ -216,16 +231,15 @@ class AverageTraining(Training):
             module.gradients.follow(module.proxy)
         fraction = exchange.finish(optimizers, loss)
         self.scheduler_steps.is_void = any(pace.has_skipped for pace in self.strategy.paces)
+        self.scheduler_steps.is_void |= len({pace.loaded_ahead for pace in self.strategy.paces}) > 1
         for module in tables:
             module.gradients.after_averaging(module.proxy, fraction)
         self.strategy.average_statistics(exchange.weight)
-        self._averaged = weakref.WeakValueDictionary(
-            {id(p.grad): p.grad for p in exchange.parameters if p.grad is not None}
-        )
+        gradients: Iterable[Any] = filter(_exists, map(own_gradient, exchange.layout.parameters))
+        self._averaged = list(map(weakref.ref, gradients))
         self._has_local_gradients = False
         self._stepped.clear()
 
-
-def _trained(parameters: Parameters) -> Parameters:
-    """Returns the trained parameters from the last to the first, as a backward pass usually reaches them."""
-    return {name: p for name, p in reversed(parameters.items()) if p.requires_grad}
+    def finish(self) -> None:
+        self._early.stop()
+        super().finish()

@@ -35,6 +35,11 @@ class BetweenEpochs:
         _unseeded.unite(*numbers)
         self._may_be_common = True
 
+    @property
+    def awaits_training(self) -> bool:
+        """Whether `before_training` has anything to do."""
+        return self._may_be_common
+
     def on_first_batch(self) -> None:
         """A restarted script has the common numbers from its checkpoint."""
         self._may_be_common |= self.applies and self._strategy.progress.steps > 0

@@ -2,28 +2,27 @@
 
 import functools
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
 from torch.autograd.function import BackwardCFunction
+from torch.utils.hooks import RemovableHandle
 
 from ..._errors import refused
-from .._compat import may_have_gradient_hooks, owns_memory, version_of
+from .._compat import gradient_hook_count, owns_memory
 from .._patches import watching_gradients
-from .._transfer import mark_ready
+from .._transfer import Producers
+from ._flat import GradientLayout, GradientStates
 from ._in_place import Exchange
 
 # A smaller model is exchanged in one or two chunks, so there is nothing to overlap.
 ELEMENTS_MIN = 1 << 18
 _NO_OVERLAP = "pass `--no-overlap`, which sends the gradients after the backward pass"
 
-# A parameter's gradient, and the version of that tensor.
-GradientState = tuple[torch.Tensor | None, int]
-
 
 class EarlySending:
-    """The hooks that send a gradient once it is computed, if it was final then in earlier backward passes.
+    """The hooks that send a bucket once it is computed, if it was final then in earlier backward passes.
 
     Reentrant activation checkpointing adds to the gradient of a shared parameter several times, and a hook
     may read or modify a gradient. Such a script exchanges its gradients after the backward pass.
@@ -35,12 +34,17 @@ class EarlySending:
         self._observed: set[str] = set()
         # Whether a backward pass has left a parameter out, so that searching the graph is worth its time.
         self._has_unused = False
+        # The layout whose parameters have the hooks.
+        self._hooked: GradientLayout | None = None
+        self._hooks: list[RemovableHandle] = []
+        self._backward: _Backward | None = None
 
     def run(
         self,
         run_backward: Callable[[], None],
         roots: Any,
-        parameters: Mapping[str, Any],
+        layout: GradientLayout,
+        before: GradientStates,
         begin: Callable[[], Exchange],
     ) -> Exchange | None:
         """Runs a backward pass, and returns the exchange of these parameters if it has begun.
@@ -48,102 +52,139 @@ class EarlySending:
         Raises:
             Refused: If a gradient changed after it was sent, or was read while its mean overwrote it.
         """
-        is_small = sum(parameter.numel() for parameter in parameters.values()) <= ELEMENTS_MIN
-        # A hook of the script may modify a gradient through `data`, which leaves no trace.
-        if not self._is_enabled or is_small or any(map(may_have_gradient_hooks, parameters.values())):
+        if not (self._is_enabled and layout.elements > ELEMENTS_MIN and self._hook(layout)):
             run_backward()
             return None
-        names, tensors = list(parameters), list(parameters.values())
-        unused = _unreachable(roots, tensors) if self._has_unused else set()
-        for index in unused:
-            # It may have a gradient from an earlier backward pass.
-            mark_ready(tensors[index])
-        # Adding to a gradient also changes any other that shares its memory.
-        may_send = [
-            (name in self._observed or index in unused) and (p.grad is None or owns_memory(p.grad))
-            for index, (name, p) in enumerate(parameters.items())
-        ]
-        backward = _Backward(may_send, begin, {index: gradient_state(tensors[index]) for index in unused})
-        hooks = [
-            parameter.register_post_accumulate_grad_hook(functools.partial(backward.on_gradient, index))
-            for index, parameter in enumerate(tensors)
-        ]
+        unused = _unreachable(roots, layout.parameters) if self._has_unused else set()
+        held_back = self._held_back(layout, before, unused)
+        self._backward = backward = _Backward(layout, before, held_back, unused, begin)
         try:
             with watching_gradients(backward.on_read):
                 run_backward()
         finally:
-            for hook in hooks:
-                hook.remove()
-        changed = [index for index, state in backward.computed.items() if has_changed(tensors[index], state)]
-        if changed and backward.exchange is not None and min(changed) < backward.exchange.sent:
-            raise refused(
-                f"the gradient of {names[min(changed)]} changed during backward() after it had been sent",
-                hint=_NO_OVERLAP,
-            )
-        for index, (name, parameter) in enumerate(parameters.items()):
-            was_sent = index < backward.reads.get(id(parameter), 0)
-            if was_sent and backward.exchange is not None and backward.exchange.is_in_place(index):
-                raise refused(
-                    f"a hook read the gradient of {name} while averaging left its elements undefined",
-                    hint=_NO_OVERLAP,
-                )
-        self._is_enabled = not (changed or backward.reads)
-        computed = backward.computed.keys() - unused
-        self._observed.update(names[index] for index in computed)
-        self._has_unused |= len(computed) < len(names)
+            self._backward = None
+        if not backward.check(after := GradientStates.of(layout.parameters)):
+            self.stop()
+        final = len(backward.final.gradients)
+        if not self._observed.issuperset(layout.names):
+            self._observed.update(name for i, name in enumerate(layout.names[:final]) if i not in unused)
+        self._has_unused = self._has_unused or not all(before.changes(after))
         return backward.exchange
+
+    def stop(self) -> None:
+        """Removes the hooks for good."""
+        self._is_enabled = False
+        self._unhook()
+
+    def _hook(self, layout: GradientLayout) -> bool:
+        """Returns whether these are the only hooks. Another may edit `data`, which leaves no trace."""
+        if layout is not self._hooked:
+            self._unhook()
+            self._hooked = layout
+            last = {bucket.stop - 1 for bucket in layout.buckets}
+            parameters: list[Any] = layout.parameters
+            # On a GPU, only a gradient's own hook can tell which stream computes it.
+            self._hooks = [
+                parameter.register_post_accumulate_grad_hook(
+                    functools.partial(self._on_gradient, index in last)
+                )
+                for index, parameter in enumerate(parameters)
+                if index in last or not parameter.is_cpu
+            ]
+        return gradient_hook_count(layout.parameters) == len(self._hooks)
+
+    def _unhook(self) -> None:
+        while self._hooks:
+            self._hooks.pop().remove()
+        self._hooked = None
+
+    def _on_gradient(self, ends_bucket: bool, parameter: torch.Tensor) -> None:
+        if self._backward is not None:
+            self._backward.on_gradient(parameter, ends_bucket)
+
+    def _held_back(self, layout: GradientLayout, before: GradientStates, unused: set[int]) -> int:
+        """Returns the index of the first gradient that must wait for the end of the backward pass."""
+        gradients = before.gradients
+        if self._observed.issuperset(layout.names) and set(map(type, gradients)) == {type(None)}:
+            return len(gradients)
+        for index, (name, gradient) in enumerate(zip(layout.names, gradients, strict=True)):
+            # Adding to a gradient also changes any other that shares its memory.
+            may_be_shared = gradient is not None and not owns_memory(gradient)
+            if may_be_shared or not (name in self._observed or index in unused):
+                return index
+        return len(gradients)
 
 
 class _Backward:
     """The gradients of one backward pass."""
 
     def __init__(
-        self, may_send: list[bool], begin: Callable[[], Exchange], unused: dict[int, GradientState]
+        self,
+        layout: GradientLayout,
+        before: GradientStates,
+        held_back: int,
+        unused: set[int],
+        begin: Callable[[], Exchange],
     ) -> None:
-        self._may_send, self._begin = may_send, begin
-        # Each gradient as it was first computed. That of an unused parameter is final from the start.
-        self.computed = unused
+        self._layout, self._before, self._held_back, self._begin = layout, before, held_back, begin
+        self._unused = unused
         self.exchange: Exchange | None = None
+        # An unused parameter may have a gradient from an earlier backward pass.
+        self._producers = Producers(*(layout.parameters[index] for index in unused))
+        # The number of buckets that have been found complete, and their gradients as they were then.
+        self._complete, self.final = 0, GradientStates([], [])
         # Autograd calls hooks from one thread per device.
         self._lock = threading.RLock()
-        self._is_in_own_hook = False
         # For the id of each parameter whose gradient the script has read, the gradients sent until then.
-        self.reads: dict[int, int] = {}
+        self._reads: dict[int, int] = {}
 
     def on_read(self, parameter: torch.Tensor) -> None:
         """Called when any code reads a parameter's `grad`."""
         with self._lock:
-            if not self._is_in_own_hook:
-                self.reads[id(parameter)] = 0 if self.exchange is None else self.exchange.sent
+            self._reads[id(parameter)] = 0 if self.exchange is None else self.exchange.sent
 
-    def on_gradient(self, index: int, parameter: torch.Tensor) -> None:
-        """Sends the gradients that no longer wait for an earlier one."""
+    def on_gradient(self, parameter: torch.Tensor, ends_bucket: bool) -> None:
+        """Sends the buckets that no longer wait for an earlier one."""
         with self._lock:
-            self._is_in_own_hook = True
-            self._send_ready(index, parameter)
-            self._is_in_own_hook = False
+            self._producers.add(parameter)
+            while ends_bucket and self._complete_next():
+                if len(self.final.gradients) <= self._held_back:
+                    self._producers.mark_ready()
+                    self.exchange = self.exchange or self._begin()
+                    self.exchange.send(self._complete)
 
-    def _send_ready(self, index: int, parameter: torch.Tensor) -> None:
-        if parameter.grad is not None:
-            mark_ready(parameter.grad)
-            self.computed.setdefault(index, gradient_state(parameter))
-            sent = ready = 0 if self.exchange is None else self.exchange.sent
-            while ready in self.computed and self._may_send[ready]:
-                ready += 1
-            if ready > sent:
-                self.exchange = self.exchange or self._begin()
-                self.exchange.send(ready)
+    def _complete_next(self) -> bool:
+        if self._complete == len(self._layout.buckets):
+            return False
+        bucket = self._layout.buckets[self._complete]
+        now = GradientStates.of(self._layout.parameters[bucket])
+        are_computed = self._before.part(bucket).changes(now)
+        if not all(are_computed) and any(
+            not (is_computed or index in self._unused)
+            for index, is_computed in enumerate(are_computed, bucket.start)
+        ):
+            return False
+        self._complete += 1
+        self.final.gradients.extend(now.gradients)
+        self.final.versions.extend(now.versions)
+        return True
 
-
-def gradient_state(parameter: torch.Tensor) -> GradientState:
-    """Returns what `has_changed` compares a parameter's gradient with."""
-    return parameter.grad, 0 if parameter.grad is None else version_of(parameter.grad)
-
-
-def has_changed(parameter: torch.Tensor, state: GradientState) -> bool:
-    """Whether a parameter's gradient has been replaced or modified since it had this state."""
-    gradient, version = gradient_state(parameter)
-    return gradient is not state[0] or version != state[1]
+    def check(self, after: GradientStates) -> bool:
+        """Returns whether every gradient was final when it was found, and the script has read none."""
+        names, exchange, changes = self._layout.names, self.exchange, self.final.changes(after)
+        if any(changes) and exchange is not None and (index := changes.index(True)) < exchange.sent:
+            raise refused(
+                f"the gradient of {names[index]} changed during backward() after it had been sent",
+                hint=_NO_OVERLAP,
+            )
+        for key, sent in self._reads.items():
+            index = self._layout.indices.get(key, sent)
+            if index < sent and exchange is not None and exchange.is_in_place(index):
+                raise refused(
+                    f"a hook read the gradient of {names[index]} while averaging left its elements undefined",
+                    hint=_NO_OVERLAP,
+                )
+        return not (any(changes) or self._reads)
 
 
 def _unreachable(roots: Any, parameters: Sequence[torch.Tensor]) -> set[int]:

@@ -86,7 +86,7 @@ class GradientsTraining(Training):
         if self._is_overlap_optional and overlap.is_first_step and not overlap.is_untouched():
             self._is_overlap_possible = False
         if self._overlapped_lr is not None:
-            for name, pushed in self.strategy.pushed_statistics().items():
+            for name, pushed in self.strategy.buffers.pushed_statistics().items():
                 if pushed.tobytes() != self._flat[self.strategy.variables.places[name]].tobytes():
                     self._reject_overlap(f"{name} changed between backward() and optimizer.step()")
         self._begin_overlapped_push(lr)
@@ -144,7 +144,7 @@ class GradientsTraining(Training):
         if self._overlapped_lr is None:
             self.strategy.before_step()
             # Buffers are the last variables, so they are sent first.
-            for name, delta in self.strategy.pushed_statistics().items():
+            for name, delta in self.strategy.buffers.pushed_statistics().items():
                 self._flat[self.strategy.variables.places[name]] = delta
             self._overlapped_lr = lr
         elif self._overlapped_lr != lr:

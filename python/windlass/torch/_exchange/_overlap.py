@@ -12,8 +12,7 @@ import torch
 
 from .._model._measures import checksum
 from .._transfer import DownloadQueue, download
-from ._early import GradientState, gradient_state, has_changed
-from ._flat import flatten, gradient_of
+from ._flat import GradientStates, flatten, gradient_of
 
 
 class Overlap:
@@ -41,7 +40,7 @@ class Overlap:
         # The gradients that are on their way from a GPU, and the checksums of all that were computed on one.
         self._queue, self._queued = DownloadQueue(), deque[int]()
         self._checksums: dict[int, torch.Tensor] = {}
-        self._states: dict[int, GradientState] = {}
+        self._states: dict[int, GradientStates] = {}
         # Autograd calls hooks from one thread per device.
         self._lock = threading.Lock()
         self._hooks = [
@@ -56,7 +55,7 @@ class Overlap:
                 problem = f"{name} received a second gradient before optimizer.step(), as in accumulation"
                 return self._reject(problem)
             if self.is_first_step:
-                self._states[index] = gradient_state(parameter)
+                self._states[index] = GradientStates.of([parameter])
             before = self._ready_from
             self._copy(index, gradient_of(parameter))
             if not self.is_first_step and self._ready_from < before:
@@ -66,7 +65,7 @@ class Overlap:
         if gradient.is_cpu:
             return self._store(index, gradient)
         self._checksums[index] = checksum(gradient.to_dense())
-        self._queue.put(gradient)
+        self._queue.put([gradient])
         self._queued.append(index)
         for arrived in self._queue.take_arrived():
             self._store(self._queued.popleft(), arrived)
@@ -82,7 +81,7 @@ class Overlap:
 
         Unlike `complete`, this notices clipping that has had no effect so far.
         """
-        changed = (has_changed(self._named[index][1], state) for index, state in self._states.items())
+        changed = (old.changes(GradientStates.of([self._named[i][1]]))[0] for i, old in self._states.items())
         return len(self._states) == len(self._named) and not any(changed)
 
     def complete(self) -> None:

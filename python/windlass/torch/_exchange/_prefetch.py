@@ -13,7 +13,7 @@ from types import FrameType
 
 from ..._batches import Batch, Epoch
 from ..._runtime._replace import replaced
-from ..._strategies import Strategy
+from ..._strategies import Average, Strategy
 
 # The generators of these packages pass each batch on before they ask for the next.
 _TRANSPARENT_PACKAGES = ("windlass", "tqdm", "rich")
@@ -28,8 +28,10 @@ def may_read_ahead() -> bool:
         frame = frame.f_back
     if frame is None or frame.f_code.co_flags & inspect.CO_GENERATOR:
         return frame is not None and frame.f_code.co_name != "<genexpr>"
-    owner = frame.f_locals.get("self") if frame.f_code.co_varnames[:1] == ("self",) else None
-    return any(hasattr(type(owner), name) for name in ("__next__", "next", "__iter__"))
+    code = frame.f_code
+    owner = type(frame.f_locals.get(code.co_varnames[0]) if code.co_argcount else None)
+    is_method = any(code.co_qualname == f"{kind.__qualname__}.{code.co_name}" for kind in owner.__mro__)
+    return is_method and any(hasattr(owner, name) for name in ("__next__", "next", "__iter__"))
 
 
 class QueuedEpoch(Epoch):
@@ -89,6 +91,11 @@ class Prefetch:
         return self._training_thread is not None
 
     @property
+    def may_be_at_end(self) -> bool:
+        """Whether `end_if_trained` may have anything to do before the next backward pass."""
+        return self._is_unprompted and not self._epoch.queue
+
+    @property
     def _is_unprompted(self) -> bool:
         """Whether requests do not show when the script is done with a batch."""
         return self.has_loaded_all or self._loading_thread is not self._training_thread
@@ -106,12 +113,20 @@ class Prefetch:
 
     def before_backward(self) -> None:
         """Called before a backward pass."""
-        self._training_thread = threading.current_thread()
+        is_first, self._training_thread = not self.has_trained, threading.current_thread()
+        if is_first and isinstance(self._strategy, Average) and self._loading_thread is self._training_thread:
+            self._strategy.pace = self._strategy.pace._replace(loaded_ahead=len(self._epoch.queue))
         if self._is_unprompted and self._passes >= self._passes_per_batch and self._epoch.queue:
             # The forward pass has run, so this is no place for a checkpoint.
             with replaced(self._strategy, is_in_step=True):
                 self._advance()
         self._passes, self._all_passes, self._steps = self._passes + 1, self._all_passes + 1, 0
+
+    def pass_skipped(self) -> None:
+        """Moves to the next batch, because the script turns out to have skipped the current one."""
+        with replaced(self._strategy, is_in_step=True):
+            self._advance()
+        self._passes = 1
 
     def after_step(self) -> None:
         """Called after an optimizer has stepped."""

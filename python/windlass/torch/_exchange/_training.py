@@ -134,9 +134,9 @@ class Training(TrainingEvents):
             self.strategy.progress.mark_trained()
 
     def trains(self, optimizer: Optimizer) -> bool:
-        own = {id(parameter) for parameter in self.replica.parameters().values()}
-        parameters = _registry.parameters_of(optimizer)
-        others = [p for p in parameters if id(p) not in own and p.requires_grad]
+        own, parameters = set(map(id, self.replica.parameters().values())), _registry.parameters_of(optimizer)
+        are_own = own.issuperset(map(id, parameters))
+        others = [] if are_own else [p for p in parameters if id(p) not in own and p.requires_grad]
         # An optimizer of plain tensors, such as adversarial inputs, is the worker's own business.
         if others and (
             any(id(p) in own for p in parameters) or any(isinstance(p, nn.Parameter) for p in others)

@@ -2,7 +2,7 @@
 
 import contextlib
 import functools
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +13,8 @@ from ..._errors import refused
 from ..._runtime._island import Island
 from ..._state import _random, _tree
 from ..._state._devices import is_dtensor
+from ..._state._layout import FlatLayout
+from ..._state._packer import Packer
 from .. import _weight_copies
 from .._model._replica import TorchReplica
 from .._transfer import download
@@ -32,7 +34,6 @@ class IslandReplica(TorchReplica):
         self._has_fsdp1 = bool(_find(modules, "FullyShardedDataParallel"))
         # FSDP swaps a module's parameters in a forward pass, and `state_dict` swaps them back, which all
         # processes would have to do together. A sharded model is therefore inspected only once.
-        self._fixed_parameters: dict[str, Tensor] = {}
         self._fixed_saved: dict[str, tuple[str, Tensor]] = {}
         self._reshard()
         super().__init__(modules, *arguments)
@@ -65,8 +66,9 @@ class IslandReplica(TorchReplica):
         for module in self._fsdp_modules:
             module.reshard()
 
-    def parameters(self) -> dict[str, Tensor]:
-        return self._fixed_parameters or super().parameters()
+    def packer(self, layout: FlatLayout, indices: Mapping[str, int]) -> Packer:
+        """The other processes take part only in `read` and `write`."""
+        return Packer(self, layout, indices)
 
     def _saved(self) -> dict[str, Tensor]:
         if not self._fixed_saved:

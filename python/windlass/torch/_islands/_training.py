@@ -20,8 +20,8 @@ from ..._state._replica import Kind, Loss
 from ..._strategies import Average
 from .. import _registry
 from .._compat import version_of
-from .._exchange._early import GradientState
 from .._exchange._events import TrainingEvents
+from .._exchange._flat import GradientLayout
 from .._exchange._in_place import Exchange
 from .._exchange._training import Training
 from .._model._measures import checksum
@@ -165,11 +165,13 @@ class IslandTraining(TrainingEvents):
         # These stand in for the parameters, and take no memory.
         holders = {
             name: torch.empty((), dtype=parameters[name].dtype, device="cpu").expand(parameters[name].shape)
-            for name in reversed(names)
+            for name in names
         }
+        for holder in holders.values():
+            holder.requires_grad_()
         for name, gradient in self.replica.read_gradients(names).items():
             holders[name].grad = gradient
-        exchange = Exchange(strategy, list(holders.values()), 1, self.leading.steps.take_examples(), loss)
+        exchange = Exchange(strategy, GradientLayout(holders), 1, self.leading.steps.take_examples(), loss)
         exchange.finish(self.replica.state.optimizers())
         self.replica.write_gradients({name: h.grad for name, h in holders.items() if h.grad is not None})
         strategy.average_statistics(self._scale)
@@ -266,7 +268,7 @@ class IslandTraining(TrainingEvents):
 
 
 @torch.no_grad()
-def _gradient_state(parameter: torch.Tensor) -> GradientState:
+def _gradient_state(parameter: torch.Tensor) -> tuple[torch.Tensor | None, int]:
     """FSDP accumulates into a gradient's shard, which leaves the version of the DTensor as it is."""
     return parameter.grad, 0 if parameter.grad is None else version_of(local_part(parameter.grad))
 

@@ -1,6 +1,9 @@
 """Presents PyTorch modules, and the parameters that optimizers update besides, as one replica."""
 
 import contextlib
+import functools
+import itertools
+import operator
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -14,6 +17,8 @@ from ..._errors import refused, warn
 from ..._state import _own_generators, _tree
 from ..._state._conventions import conventions
 from ..._state._devices import is_dtensor
+from ..._state._layout import FlatLayout
+from ..._state._packer import Packer
 from ..._state._replica import HostBytes, Kind, Named, Replica
 from ..._state._tables import Tables
 from ..._state._variables import large_frozen
@@ -22,7 +27,10 @@ from .._compat import COMPILED_PREFIX, mark_stepped
 from .._tables._table_module import TableModule, by_proxy, saving_rows
 from .._transfer import download, upload
 from . import _extra_state, _measures
+from ._packer import TorchPacker
 from ._state import TrainingState
+from ._structure import ByStructure
+from ._suspects import Suspects
 
 # A sample has up to this many elements from each of up to this many parameters.
 _SAMPLE_SIZE = 8
@@ -34,6 +42,9 @@ _NUMPY_FLOATS = (torch.float16, torch.float32, torch.float64, torch.complex64, t
 class TorchReplica(Replica):
     """The tensors of PyTorch modules. With several modules, each name starts with the module's index."""
 
+    # If there are any, these take the place of the modules' current parameters.
+    _fixed_parameters: dict[str, torch.Tensor] = {}  # noqa: RUF012, it is only replaced
+
     def __init__(
         self,
         modules: Sequence[nn.Module],
@@ -44,11 +55,13 @@ class TorchReplica(Replica):
         self.modules, self._averages_buffers = list(modules), buffers == "mean"
         # The parameters that belong to an optimizer, but to none of the modules.
         self.extra_parameters: dict[str, torch.Tensor] = {}
+        self._listed = ByStructure(self.modules, self._list)
         known = {id(parameter) for parameter in self.parameters().values()}
         others = {id(p): p for o in optimizers for p in _registry.parameters_of(o) if id(p) not in known}
         self.extra_parameters = {
             f"parameter{index}": parameter for index, parameter in enumerate(others.values())
         }
+        self._listed.forget()
         tensors = self._tensors()
         for name, tensor in tensors.items():
             if nn.parameter.is_lazy(tensor):
@@ -91,15 +104,22 @@ class TorchReplica(Replica):
             for name, value in found.items() if isinstance(found, Mapping) else found:
                 yield prefix + name.replace(stripped, ""), value
 
+    def _list(self) -> tuple[dict[str, torch.Tensor], dict[str, torch.Tensor]]:
+        buffers = {
+            name: b for name, b in _unique(list(self._named("named_buffers"))).items() if not b.is_sparse
+        }
+        return _unique([*self._named("named_parameters"), *self.extra_parameters.items()]), buffers
+
     def parameters(self) -> dict[str, torch.Tensor]:
-        """Returns each parameter once, also if it is tied."""
-        return _unique([*self._named("named_parameters"), *self.extra_parameters.items()])
+        """Returns each parameter once, also if it is tied. The result must not be changed."""
+        return self._fixed_parameters or self._listed()[0]
 
     def _buffers(self) -> dict[str, torch.Tensor]:
-        return {name: b for name, b in _unique(list(self._named("named_buffers"))).items() if not b.is_sparse}
+        return self._listed()[1]
 
     def _tensors(self) -> dict[str, torch.Tensor]:
-        return self.parameters() | self._buffers()
+        parameters, buffers = self._listed()
+        return (self._fixed_parameters or parameters) | buffers
 
     def _shared_tensors(self) -> dict[str, torch.Tensor]:
         tensors, local = self._tensors() if self._averages_buffers else self.parameters(), set(self.local)
@@ -127,15 +147,19 @@ class TorchReplica(Replica):
             kinds[name] = Kind.STATISTIC if is_float(buffer) and name not in self._masks else Kind.EXACT
         return kinds
 
+    def tensors_named(self, names: Collection[str]) -> list[torch.Tensor]:
+        """Returns these tensors, as this process has them."""
+        try:
+            return list(map(self._tensors().__getitem__, names)) if names else []
+        except KeyError as missing:
+            raise refused(
+                f"the model no longer has the tensor {missing.args[0]}",
+                hint="change the structure of the model before training begins, or after it has finished",
+            ) from None
+
     def _select(self, names: Collection[str]) -> list[torch.Tensor]:
         """Returns these tensors. The caller must pass each to `_contents` once, in this order."""
-        tensors = self._tensors() if names else {}
-        if missing := [name for name in names if name not in tensors]:
-            raise refused(
-                f"the model no longer has the tensor {missing[0]}",
-                hint="change the structure of the model before training begins, or after it has finished",
-            )
-        return [tensors[name] for name in names]
+        return self.tensors_named(names)
 
     def _contents(self, tensor: torch.Tensor) -> torch.Tensor:
         return tensor.detach()
@@ -164,6 +188,25 @@ class TorchReplica(Replica):
         # Writing through `data` does not invalidate a graph that the script has retained.
         with _weight_copies.moving_along(targets := [tensors[name] for name in names]):
             upload([target.data for target in targets], sources)
+
+    def writing(self, tensors: Collection[torch.Tensor]) -> contextlib.AbstractContextManager[None]:
+        """Within the block, a packer does what `write` does."""
+        self.writes += 1
+        self._cache.clear()
+        return _weight_copies.moving_along(tensors)
+
+    def packer(self, layout: FlatLayout, indices: Mapping[str, int]) -> Packer:
+        return TorchPacker(self, layout, indices)
+
+    def suspects(self, names: list[str]) -> Callable[[], Collection[str]]:
+        return Suspects(names, self.tensors_named)
+
+    def trained_among(self, names: Collection[str]) -> list[str]:
+        parameters = self.parameters()
+        trained = itertools.compress(
+            parameters, map(operator.attrgetter("requires_grad"), parameters.values())
+        )
+        return list(filter(names.__contains__, trained))
 
     def has_weight_copies(self) -> bool:
         return _weight_copies.exist()
@@ -303,6 +346,7 @@ def to_numpy(tensor: torch.Tensor) -> NDArray[Any]:
     return (tensor.float() if needs_widening else tensor).numpy()
 
 
+@functools.cache
 def dtype_name(dtype: torch.dtype) -> str:
     """Returns a name such as `bfloat16`."""
     return str(dtype).removeprefix("torch.")

@@ -1,0 +1,404 @@
+"""Owns the flat copies of a worker's variables, and moves them between the replica and the client."""
+
+import math
+from collections.abc import Collection, Sequence
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from .._errors import note, refused
+from .._runtime._connection import Connection
+from .._state import _tree
+from .._state._constants import Constants
+from .._state._layout import Flat, flatten
+from .._state._measures import is_finite
+from .._state._packer import Correction, Packer, joined
+from .._state._replica import Kind, Named, Replica
+from .._state._statistics import as_pushed
+from .._state._unchanged import Unchanged
+from .precision import Precision
+
+# Outside async and ssp, a worker continues after a background push from a weighted mean of its parameters and
+# the servers' reply. This is the weight of the local parameters.
+_LOCAL_WEIGHT = np.float32(0.5)
+
+
+class _Parts(NamedTuple):
+    """The moving variables, by what an exchange does with them."""
+
+    # These decide about the parts, and only the first can be replaced with something of the same size.
+    moving: dict[str, slice]
+    frozen: int
+    protected: int
+    # A pull writes these two.
+    trained: Packer
+    untrained: Packer
+    # The spans of the latter whose values are pushed, and those whose change is.
+    mixed: list[slice]
+    subtracted: list[slice]
+
+
+class Buffers:
+    """The result of the last pull, the base that the next update is relative to, and that update.
+
+    A pull writes only the *moving* variables, except for *protected* ones, which it would damage.
+    """
+
+    def __init__(self, connection: Connection, replica: Replica) -> None:
+        self._connection, self._replica = connection, replica
+        self._launcher, self._client = connection.launcher, connection.client
+        self._variables = connection.variables
+        self._values = self._base = connection.values
+        # The replica's variables when a background push began, and as `capture` has found them.
+        self._sent = self._local = self._base
+        # The parameters that have not been trained so far.
+        self.frozen = set(replica.names_of(Kind.FROZEN))
+        self._constants = Constants(self._variables, replica, {}, self._launcher.directory)
+        # The pulls at which variables could have become constants again.
+        self._unsettled_pulls = 0
+        # The first pull fills this.
+        self._protected = Unchanged(replica, ())
+        self._has_pulled = False
+        self._mixed = {self._variables.names[index] for index in self._client.mixed_variables()}
+        self._precision = Precision(connection, replica)
+        self._look_ahead, self._looks_ahead = self._client.look_ahead(), self._client.looks_ahead()
+        self._latest_parts: _Parts | None = None
+        # The packer that has been given the choice of its device, and the constants whose buffers it reaches.
+        self._placed: Packer | None = None
+        self._pinned: Constants | None = None
+        self.is_update_finite = True
+
+    @property
+    def values(self) -> Flat:
+        """The buffer that the next pull overwrites."""
+        if self._latest_parts is not None:
+            self._latest_parts.trained.wait()
+        return self._values
+
+    @property
+    def update(self) -> Flat:
+        """The buffer for a push, which stays zero for the constants."""
+        return self._constants.update
+
+    def _parts(self) -> _Parts:
+        moving, protected, old = self._constants.moving, self._protected.checksums, self._latest_parts
+        sizes = len(self.frozen), len(protected)
+        if old is not None and old.moving is moving and (old.frozen, old.protected) == sizes:
+            return old
+        untrained = {*self.frozen, *self._variables.statistics}
+        written = {name: place for name, place in moving.items() if name not in protected}
+        others = {name: place for name, place in written.items() if name in untrained}
+        trained = self._packer(written.keys() - others)
+        if old is not None:
+            old.trained.wait()
+            trained = old.trained if old.trained.indices == trained.indices else trained
+        mixed = joined(place for name, place in others.items() if name in self._mixed)
+        subtracted = joined(place for name, place in others.items() if name not in self._mixed)
+        self._latest_parts = _Parts(moving, *sizes, trained, self._packer(others), mixed, subtracted)
+        return self._latest_parts
+
+    def _packer(self, names: Collection[str]) -> Packer:
+        indices = {name: index for index, name in enumerate(self._variables.names) if name in names}
+        return self._replica.packer(self._variables.layout, indices)
+
+    def _set_base(self, base: Flat) -> None:
+        self._base = base
+        self._parts().trained.forget_base()
+
+    def close(self) -> None:
+        """Frees what the packers hold on a device."""
+        self._parts().trained.wait()
+        self._latest_parts = self._placed = None
+
+    # Constants
+
+    def begin(self) -> None:
+        """Gives the replica the tensors of the servers, except for the constants that it already has."""
+        # A pull is exact unless it is compressed, but it may leave frozen parameters alone. After the
+        # training, it returns nothing.
+        needs_values = self._launcher.is_compressed or bool(self.frozen) or self._client.is_idle()
+        candidates = self.declare_own_constants()
+        self.load_exact(with_values=needs_values, with_state=True)
+        if differing := self._constants.moving.keys() & candidates:
+            written = {n: a for n, a in self._constants.views(self._values).items() if n in differing}
+            self._declare_constants(self._replica.as_stored(written))
+
+    def declare_own_constants(self) -> list[str]:
+        """Declares all variables that may be constants, and returns them."""
+        self._declare_constants(self._replica.read(candidates := self._candidates()))
+        return candidates
+
+    def _candidates(self) -> list[str]:
+        frozen = [Kind.FROZEN] if self._connection.share == "updates" else []
+        return self._variables.exact_names(self._replica, Kind.STATISTIC, *frozen)
+
+    def _declare_constants(self, arrays: Named) -> None:
+        """Adds constants with the replica's contents. The servers send those for which theirs differ."""
+        contents = {name: self._values[self._variables.places[name]] for name in self._constants.checksums}
+        contents |= {name: flatten(array) for name, array in arrays.items()}
+        if not (contents or self._connection.has_constants):
+            return
+        self._client.declare_constants(self._variables.some_pieces(contents))
+        self._constants = Constants(self._variables, self._replica, contents, self._launcher.directory)
+        self._connection.values = self._values = self._base = self._constants.buffer(moving=self.values)
+        self._connection.has_constants = True
+
+    def _settle(self) -> None:
+        """Makes variables constants again after a change, such as loading a pretrained base.
+
+        The attempts become ever rarer, because a target network keeps changing.
+        """
+        if self._unsettled_pulls and self.frozen.isdisjoint(self._constants.moving):
+            return
+        self._unsettled_pulls += 1
+        if self._unsettled_pulls.bit_count() == 1:
+            pulled, protected = self._constants.views(self._values), self._protected.checksums
+            own = self._replica.read([name for name in self._candidates() if name in pulled])
+            if settled := {n: a for n, a in own.items() if n in protected or np.array_equal(a, pulled[n])}:
+                self._declare_constants(settled)
+
+    def release(self, names: Collection[str]) -> None:
+        """Makes these variables moving ones."""
+        self._constants.release(names)
+
+    def release_edited(self) -> None:
+        """Makes the constants that the script has changed moving ones."""
+        self._constants.release_edited()
+
+    def notice_edits(self, is_every_step: bool = False) -> None:
+        """Like `Constants.release_edited`, and also ends the protection of changed variables."""
+        self._constants.release_edited(is_every_step)
+        self._protected.remove(self._protected.edited(is_every_step))
+
+    def check_frozen(self, hint: str) -> None:
+        """Notices tensors that the script has unfrozen."""
+        for name in self._replica.trained_among(self.frozen) if self.frozen else ():
+            if name not in self._variables.places:
+                raise refused(f"{name} was frozen at the start, so the servers do not store it", hint=hint)
+            self.frozen.remove(name)
+
+    def check_dtypes(self) -> None:
+        """Raises `Refused` if the script trains a variable in another type than the run sends it in."""
+        self._precision.check(self._constants.moving)
+
+    # Loading
+
+    def load_pulled(self) -> None:
+        """Gives the replica the moving variables of the last pull."""
+        if not self._has_pulled and self._connection.share == "updates":
+            self._protected = Unchanged(self._replica, self._names_to_protect())
+        self._has_pulled = True
+        self._notice_pulled_constants()
+        self._load(self._values)
+        self._settle()
+        self._base, constants, protected = self._values, self._constants, self._protected.checksums
+        self._precision.after_pull()
+        if self._replica.rounds_parameters and not self._precision.is_as_stored(constants.moving, protected):
+            # The rounding error must not count as a change.
+            others = constants.moving.keys() & {*protected, *self._variables.statistics}
+            stored = self._replica.as_stored(constants.views(self._values, without=others))
+            self._base = constants.pack(constants.buffer(), stored | self._replica.read(others))
+
+    def _names_to_protect(self) -> list[str]:
+        stored = self.frozen & self._variables.places.keys()
+        # A lossy codec must not round frozen parameters, and the update of an infinite mask would be NaN.
+        return list(stored) if self._launcher.is_compressed else self._replica.non_finite(stored)
+
+    def _notice_pulled_constants(self) -> None:
+        if self._constants.checksums:
+            self._constants.release_received(self._client.constants())
+
+    def _load(self, flat: Flat) -> None:
+        parts = self._parts()
+        parts.untrained.write(flat)
+        parts.trained.write(flat)
+
+    def _fetch(self, into: Flat, with_state: bool = False) -> NDArray[np.uint8]:
+        """Fetches parameters to load. Afterward, all variables that differ from the replica's are moving."""
+        state, are_constant = self._client.fetch_changes(into, with_state, self._precision.may_round())
+        self._constants.release_received(are_constant)
+        self._constants.release_edited()
+        return state
+
+    def load_exact(self, with_values: bool, with_state: bool) -> None:
+        """Loads what the servers store. No push may follow before the next pull."""
+        replica = self._replica
+        self._client.forget_pull()
+        state = self._fetch(self.values, with_state) if with_values else self._client.fetch(None, with_state)
+        if len(state):
+            tensors, kinds = replica.with_own_names(_tree.loads(state)["tensors"]), replica.kinds()
+            # Joining has read these already.
+            own = replica.read([n for n in tensors if n in kinds and n not in self._variables.places])
+            replica.write({n: tensors[n] for n, a in own.items() if not np.array_equal(a, tensors[n])})
+        if with_values:
+            replica.write(self._constants.views(self._values))
+            self._set_base(self._base)
+
+    def load_result(self, edits: dict[str, Flat]) -> None:
+        """Gives the replica the servers' variables, except for the elements of `final_edits`."""
+        self._fetch(result := self._constants.buffer())
+        for name, edited in edits.items():
+            np.copyto(result[self._variables.places[name]], edited, where=~np.isnan(edited))
+        self._replica.write(self._constants.views(result))
+
+    # Edits
+
+    def rebase(self, names: Collection[str]) -> None:
+        """Measures the next update of these variables from their current values."""
+        constants = self._constants
+        constants.release_edited()
+        local = self._replica.read([name for name in names if name in constants.moving])
+        self._set_base(constants.pack(constants.buffer(moving=self._base), local))
+        self._protected.refresh(self.frozen.intersection(names))
+
+    def forget_step(self, loaded: Collection[str] | None) -> None:
+        """Called when the script has loaded these variables, or all."""
+        if loaded is None or self._parts().trained.indices.keys() <= set(loaded):
+            self._look_ahead.forget_step()
+
+    def _ignored_edits(self) -> set[str]:
+        return {*self._protected.checksums, *self._variables.statistics}
+
+    def edits(self) -> Named:
+        """Returns what the script has added to its parameters since the base."""
+        self.notice_edits()
+        base = self._constants.views(self._base, without=self._ignored_edits())
+        own = self._replica.read(base)
+        return {name: a - base[name] for name, a in own.items() if not np.array_equal(a, base[name])}
+
+    def final_edits(self, follows_background_push: bool) -> dict[str, Flat]:
+        """Returns the variables that the script has edited since its last push, with NaN where it has not."""
+        unedited = self._sent if follows_background_push else self._base
+        self.notice_edits()
+        # No push follows, so its buffer is free. One variable at a time needs no mask of the whole model.
+        local, edits, ignored = self._constants.pack(self.update), {}, self._ignored_edits()
+        for name, place in self._constants.moving.items():
+            np.copyto(local[place], np.nan, where=name in ignored or local[place] == unedited[place])
+            if not np.isnan(local[place]).all():
+                edits[name] = local[place]
+        return edits
+
+    def copy_moving(self) -> Named:
+        """Returns copies of the replica's moving variables."""
+        return self._replica.copy(self._constants.moving)
+
+    # Updates
+
+    def compute_update(self, steps: int, momentum: float | None) -> float:
+        """Fills `update` from the replica, or with `--in-flight 2` from the last `capture`.
+
+        Returns the norm of the trained parameters' change. The arguments are those of `Correction`.
+        """
+        correction = Correction(self._look_ahead, steps, momentum)
+        if self._launcher.syncs_in_background:
+            parts, update, local = self._parts(), self.update, self._local
+            norm = correction.apply(update, self._base, {s.start: local[s] for s in parts.trained.spans})
+            for span in parts.untrained.spans:
+                update[span] = local[span]
+        else:
+            parts = self._placed_parts()
+            norm = parts.trained.subtract(self.update, self._base, correction)
+            parts.untrained.read_into(self.update)
+        self._subtract_untrained(parts)
+        are_finite = (is_finite(self.update[span]) for span in parts.untrained.spans)
+        self.is_update_finite = math.isfinite(norm) and all(are_finite)
+        return norm
+
+    def _placed_parts(self) -> _Parts:
+        """Chooses the device after a step, when the script has allocated what it needs."""
+        parts = self._parts()
+        if parts.trained is not self._placed:
+            self._placed = parts.trained.on_device(1 + self._looks_ahead, self._launcher.workers_per_gpu)
+            self._latest_parts = parts = parts._replace(trained=self._placed)
+        if self._pinned is not self._constants and not self._constants.is_mapped:
+            self._pinned = self._constants
+            values, update = parts.trained.allocate(), parts.trained.allocate()
+            if values is not None and update is not None:
+                values[:], update[:] = self._values, 0
+                self._base = values if self._base is self._values else self._base
+                self._connection.values = self._values = self._sent = self._local = values
+                self._constants.update = update
+        return parts
+
+    def _subtract_untrained(self, parts: _Parts) -> None:
+        """Turns the values of the untrained variables in `update` into what is pushed."""
+        update, base, moving = self.update, self._base, self._constants.moving
+        for span in parts.mixed:
+            update[span] = as_pushed(update[span], base[span])
+        for span in parts.subtracted:
+            np.subtract(base[span], update[span], out=update[span])
+        for name in self._protected.checksums.keys() & moving:
+            update[moving[name]] = 0
+        if self._launcher.mode in ("sync", "fedavg", "fedasync"):
+            return
+        # A refreshed target network has made the whole way to the same values on each worker. Adding up these
+        # stale changes would overshoot, so they are measured from the servers' current values.
+        if replaced := [moving[name] for name in self.frozen & moving.keys() if update[moving[name]].any()]:
+            self._client.fetch_changes(current := self._constants.buffer(), False)
+            for place in replaced:
+                update[place] += current[place] - base[place]
+
+    # Pushes in the background
+
+    def capture(self) -> None:
+        """Copies the replica's moving variables, for `merge_reply` and `compute_update`."""
+        self._local = self._constants.pack(self._constants.spare(self._sent))
+
+    def take_corrected_step(self) -> None:
+        """Until its reply arrives, a worker continues from what `update` does to the servers' parameters."""
+        if self._looks_ahead:
+            for span in self._parts().trained.spans:
+                np.subtract(self._base[span], self.update[span], out=self._local[span])
+            self._load(self._local)
+        # The rounding of a merged reply must not count as a change.
+        self._sent = self._constants.pack(self._local) if self._replica.rounds_parameters else self._local
+
+    def merge_reply(self, has_stepped: bool) -> None:
+        """Mixes the reply to a background push with the progress until the last `capture`."""
+        local, values = self._local, self._values
+        self._set_base(values)
+        self._notice_pulled_constants()
+        if self._launcher.mode in ("async", "ssp") or not has_stepped:
+            # Adding the local change to the reply could make a variance negative.
+            means = [(span, (local[span] + values[span]) / 2) for span in self._parts().mixed]
+            for span in self._constants.spans:
+                local[span] -= self._sent[span]
+                local[span] += values[span]
+            for span, mean in means:
+                local[span] = mean
+        else:
+            note("with `--in-flight 2`, a worker averages each reply with the steps that it took meanwhile")
+            for span in self._constants.spans:
+                local[span] *= _LOCAL_WEIGHT
+                local[span] += (1 - _LOCAL_WEIGHT) * values[span]
+        self._load(local)
+        self._settle()
+
+    # Gradients
+
+    def base_of_parameters(self) -> Named:
+        """Returns the base of all variables except the statistics."""
+        return self._variables.views(self._base, without=self._variables.statistics)
+
+    def pushed_statistics(self) -> dict[str, Flat]:
+        """Returns what a push of gradients holds for each running statistic."""
+        self._constants.release_edited(is_every_step=True)
+        places, statistics = self._variables.places, self._variables.statistics
+        moving = self._replica.read([name for name in statistics if name in self._constants.moving])
+        zeros = {name: self.update[places[name]] for name in self._constants.checksums}
+        pairs = {name: (flatten(array), self._base[places[name]]) for name, array in moving.items()}
+        if self._mixed:
+            return zeros | {name: as_pushed(values, base) for name, (values, base) in pairs.items()}
+        return zeros | {name: base - values for name, (values, base) in pairs.items()}
+
+    def stage_gradients(self, pieces: Sequence[Flat]) -> None:
+        """Copies a piece for each variable into `update`, because the script may overwrite its own."""
+        for name, piece in zip(self._variables.names, pieces, strict=True):
+            if name in self._constants.moving:
+                self.update[self._constants.moving[name]] = piece
+
+    def detach_base(self, is_pulled: bool) -> None:
+        """Makes a copy of the last pull, or else of the replica, the base. A push overwrites `values`."""
+        loaded = self._constants.views(self._base) if is_pulled else None
+        self._set_base(self._constants.pack(self._constants.spare(), loaded))

@@ -1,0 +1,203 @@
+"""Copies the tensors of a PyTorch model bucket by bucket, and computes their update on their device."""
+
+from collections import deque
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from ..._errors import note
+from ..._state import _tree
+from ..._state._layout import Flat, FlatLayout
+from ..._state._packer import Correction, Packer, resized
+from .. import _buckets, _transfer
+
+if TYPE_CHECKING:
+    from ._replica import TorchReplica
+
+# The temporary copies of the largest bucket during a subtraction.
+_TEMPORARIES = 4
+# A script may need more memory later, such as for a longer batch, so this fraction of what is free stays so.
+_SPARED_FRACTION = 0.5
+
+
+class TorchPacker(Packer):
+    """A packer whose work in Python does not grow with the number of small tensors."""
+
+    _replica: "TorchReplica"
+
+    def __init__(self, replica: "TorchReplica", layout: FlatLayout, indices: Mapping[str, int]) -> None:
+        super().__init__(replica, layout, indices)
+        self._traits: list[Any] = []
+        # The tensors of each bucket, and its place.
+        self._buckets: list[tuple[slice, slice]] = []
+        # The tensors' addresses, and a view of each by its start if all are flat float32 on the CPU.
+        self._may_view, self._addresses = False, list[int]()
+        self._views: dict[int, Flat] = {}
+        # The buffer that was last written, and its part for each view.
+        self._source: tuple[Flat | None, list[Flat]] = None, []
+
+    def _tensors(self) -> list[Tensor]:
+        tensors = self._replica.tensors_named(self.indices)
+        if (traits := _buckets.traits(tensors)) != self._traits:
+            self._regroup(tensors)
+            self._traits = traits
+        return tensors
+
+    def _regroup(self, tensors: list[Tensor]) -> None:
+        places = [self._layout.slices[index] for index in self.indices.values()]
+        for name, tensor, place in zip(self.indices, tensors, places, strict=True):
+            if tensor.numel() * (1 + tensor.is_complex()) != place.stop - place.start:
+                raise resized(name)
+        gaps = {index for index in range(1, len(places)) if places[index].start != places[index - 1].stop}
+        buckets = (bucket for bucket in _buckets.buckets_of(tensors, gaps) if tensors[bucket.start].numel())
+        self._buckets = [(b, slice(places[b.start].start, places[b.stop - 1].stop)) for b in buckets]
+        self._may_view = all(
+            t.is_cpu and t.dtype == torch.float32 and _buckets.is_ordinary(t) for t in tensors
+        )
+        self._addresses, self._views = [], {}
+        self.forget_base()
+
+    def _contents(self, tensors: list[Tensor]) -> Iterator[tuple[list[Tensor], slice]]:
+        """Yields real tensors for each bucket. Writing to them does not invalidate a retained graph."""
+        for bucket, place in self._buckets:
+            group = list(map(_buckets.data_of, tensors[bucket]))
+            yield [torch.view_as_real(group[0].resolve_conj())] if group[0].is_complex() else group, place
+
+    def _host_views(self, tensors: list[Tensor]) -> dict[int, Flat]:
+        """Returns nothing unless the buckets' copies can be avoided."""
+        if not self._may_view:
+            return {}
+        if (addresses := list(map(Tensor.data_ptr, tensors))) != self._addresses:
+            starts = (self._layout.slices[index].start for index in self.indices.values())
+            are_flat = all(tensor.is_contiguous() and not tensor.data_ptr() % 4 for tensor in tensors)
+            arrays = (tensor.detach().numpy().reshape(-1) for tensor in tensors)
+            self._addresses, self._source = addresses, (None, [])
+            self._views = dict(zip(starts, arrays, strict=True)) if are_flat else {}
+        return self._views
+
+    def _download(self, tensors: list[Tensor]) -> dict[int, Tensor]:
+        groups = {place.start: group for group, place in self._contents(tensors)}
+        return dict(zip(groups, _transfer.download_flat(list(groups.values())), strict=True))
+
+    def pieces(self) -> dict[int, Flat]:
+        if views := self._host_views(tensors := self._tensors()):
+            return views
+        pieces = {start: flat.float() for start, flat in self._download(tensors).items()}
+        # Tensors that are mapped from a safetensors file may be misaligned.
+        return {
+            start: (flat.clone() if flat.data_ptr() % 4 else flat).numpy() for start, flat in pieces.items()
+        }
+
+    def digest(self) -> str:
+        if not self.indices:
+            return ""
+        return _tree.digest(
+            flat.view(torch.uint8).numpy() for flat in self._download(self._tensors()).values()
+        )
+
+    def write(self, flat: Flat) -> None:
+        if self.indices:
+            with self._replica.writing(tensors := self._tensors()):
+                self._write(tensors, flat)
+
+    def _write(self, tensors: list[Tensor], flat: Flat) -> None:
+        if views := self._host_views(tensors):
+            if self._source[0] is not flat:
+                self._source = flat, [flat[start : start + view.size] for start, view in views.items()]
+            # This consumes the iterator without a loop in Python.
+            deque(map(np.copyto, views.values(), self._source[1]), maxlen=0)
+            return
+        for group, place in self._contents(tensors):
+            _transfer.upload_flat(group, torch.from_numpy(flat[place]))
+
+    def on_device(self, copies: int, workers: int) -> Packer:
+        sizes: dict[torch.device, list[int]] = {}
+        for group, place in self._contents(self._tensors()):
+            if not group[0].is_cpu:
+                sizes.setdefault(group[0].device, []).append(4 * (place.stop - place.start))
+        for device, own in sizes.items():
+            if (free := _transfer.free_bytes(device)) is None:
+                return self
+            needed = copies * sum(own) + _TEMPORARIES * max(own)
+            if workers * needed > (1 - _SPARED_FRACTION) * free:
+                note(
+                    f"the CPU computes this worker's updates, which is slower, because {device} cannot spare "
+                    f"another {needed / 1e6:,.0f} MB"
+                )
+                return self
+        return DevicePacker(self._replica, self._layout, self.indices) if sizes else self
+
+
+class DevicePacker(TorchPacker):
+    """The twin of the loops in `look_ahead.rs`. It keeps the base, and any previous step, on the device."""
+
+    def __init__(self, replica: "TorchReplica", layout: FlatLayout, indices: Mapping[str, int]) -> None:
+        super().__init__(replica, layout, indices)
+        # These have a flat tensor for each bucket, or none.
+        self._base: list[Tensor] = []
+        self._previous: list[Tensor] = []
+        self._uploads = _transfer.QueuedWork([])
+
+    # A step changes `_previous` in place, so that must never be an inference tensor.
+    @torch.inference_mode(False)
+    def _regroup(self, tensors: list[Tensor]) -> None:
+        super()._regroup(tensors)
+        if self._previous:
+            # A script may move or convert its model for a while, and the servers are still ahead afterward.
+            flat = torch.cat([step.cpu() for step in self._previous])
+            parts = torch.split(flat, [place.stop - place.start for _, place in self._buckets])
+            devices = (tensors[bucket.start].device for bucket, _ in self._buckets)
+            self._previous = [part.to(device) for part, device in zip(parts, devices, strict=True)]
+
+    def forget_base(self) -> None:
+        self._base = []
+
+    def allocate(self) -> Flat | None:
+        return _transfer.pinned_floats(self._layout.size, self._tensors())
+
+    def wait(self) -> None:
+        self._uploads.wait_unless_done()
+
+    def _write(self, tensors: list[Tensor], flat: Flat) -> None:
+        self._base = []
+        for group, place in self._contents(tensors):
+            self._base.append(_uploaded(flat[place], group[0].device).to(group[0].dtype))
+            _buckets.fill(group, self._base[-1])
+        self._uploads = _transfer.QueuedWork(self._base)
+
+    @torch.inference_mode(False)
+    def subtract(self, update: Flat, base: Flat, correction: Correction) -> float:
+        groups = list(self._contents(self._tensors()))
+        if not self._base:
+            self._base = [_uploaded(base[place], group[0].device) for group, place in groups]
+        look_ahead, steps, momentum = correction
+        planned = factor, previous_lead, lead = look_ahead.plan(steps, momentum)
+        if lead is None:
+            self._previous = []
+        elif not self._previous:
+            look_ahead.forget_step()
+            planned = factor, previous_lead, lead = look_ahead.plan(steps, momentum)
+            self._previous = [torch.zeros_like(flat, dtype=torch.float32) for flat in self._base]
+        target, filling, sums = torch.from_numpy(update), _transfer.Filling(), []
+        for index, (group, place) in enumerate(groups):
+            step = self._base[index].float() - _buckets.flat_of(group).float()
+            previous = step if lead is None else self._previous[index]
+            sums.append(torch.stack([step.dot(previous), step.dot(step)]))
+            if lead is not None:
+                self._previous[index], step = step, previous.mul_(-previous_lead).add_(step, alpha=factor)
+            elif factor != 1:
+                step *= factor
+            filling.add(target[place], step)
+        product, square = torch.stack(_transfer.download(sums)).double().sum(0).tolist()
+        filling.wait()
+        look_ahead.record(planned, (product, square), momentum)
+        return float(square**0.5)
+
+
+def _uploaded(flat: Flat, device: torch.device) -> Tensor:
+    copy = torch.empty(len(flat), dtype=torch.float32, device=device)
+    _transfer.upload([copy], [torch.from_numpy(flat)], is_final=True)
+    return copy
