@@ -14,7 +14,7 @@
 #   hunt           the simulator's search for failures: 200 seeds, 600 with --ci, 300,000 with --all
 #   python         pytest against the installed wheel: the API, the examples, the docs and the scripts
 #   mutations      (--all) breaks one rule of the cores at a time, which a test must notice
-#   newest         (--ci) the quick Python tests and the contract tests, on the newest Python and PyTorch
+#   newest         (--ci) some quick Python tests and the contract tests, on the newest Python and PyTorch
 #   clusters       (--ci) the Slurm, Kubernetes and tuning examples in network namespaces; with --all also Ray
 #   sweeps         (--all) the Python tests marked `slow`
 #   s3             (--all) checkpoints on a local S3 server

@@ -40,10 +40,14 @@ python_tests() {
     if selected sweeps; then step "sweeps: pytest" run_pytest python --all -m slow; fi
 }
 
-# The quick tier includes the contract tests. The GPU emulator does not work with pip's builds of PyTorch.
+# Without --all, it runs the quick tests that depend most on the versions of Python and PyTorch. The GPU emulator does
+# not work with pip's builds of PyTorch.
 with_newest() {
+    local tests=(tests/python/test_{torch,torch_contract,steps,overlap,unchanged,ddp_modes,rank_loaders,embedding}.py)
+    tests+=(tests/python/test_{scripts,seeding,streams,split_draws,loader_processes,saved_state,optimizers}.py)
+    if "$all"; then tests=(tests/python); fi
     install_wheel newest
-    run_pytest newest -m "not gpu" tests/python tests/package/test_wheel.py
+    run_pytest newest -m "not gpu" "${tests[@]}" tests/package/test_wheel.py
 }
 
 newest_tests() {

@@ -119,9 +119,9 @@ def test_pushes_in_flight_respect_the_bound_and_count_once_across_a_restart(work
     ("share", "before_step", "overlaps", "is_repeated"),
     [
         ("gradients", "", True, False),
-        ("gradients", CLIP.replace("0.1", "1e9"), False, False),
+        pytest.param("gradients", CLIP.replace("0.1", "1e9"), False, False, marks=pytest.mark.slow),
         ("gradients", f"if step == 5: {CLIP}", False, True),
-        ("auto", "", False, False),
+        pytest.param("auto", "", False, False, marks=pytest.mark.slow),
     ],
     ids=["plain", "clipping", "late-clipping", "own-optimizer"],
 )

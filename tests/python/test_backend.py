@@ -18,7 +18,7 @@ CASES = Path(__file__).with_name("collective_cases.py")
 @pytest.mark.parametrize(
     ("size", "flags", "repetitions", "device"),
     [
-        pytest.param(2, "--servers 1", 1, "cuda", marks=pytest.mark.gpu),
+        pytest.param(2, "--servers 1", 1, "cuda", marks=[pytest.mark.gpu, pytest.mark.slow]),
         (3, "--servers 2", 1, "cpu"),
         pytest.param(2, "--servers 2 --shards-per-server 3", 10, "cpu", marks=pytest.mark.slow),
         pytest.param(3, "--servers 1", 10, "cpu", marks=pytest.mark.slow),

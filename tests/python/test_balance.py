@@ -76,7 +76,12 @@ def assert_complete(trial):
 
 @pytest.mark.parametrize(
     ("source", "processes", "accumulated"),
-    [(SCRIPT, 0, 1), (DDP, 1, 1), (SCRIPT, 0, 5), pytest.param(DDP, 0, 5, marks=slow)],
+    [
+        (SCRIPT, 0, 1),
+        pytest.param(DDP, 1, 1, marks=slow),
+        (SCRIPT, 0, 5),
+        pytest.param(DDP, 0, 5, marks=slow),
+    ],
     ids=["plain", "ddp", "accumulated", "accumulated-ddp"],
 )
 def test_the_fast_worker_takes_more_batches_and_the_schedule_follows_the_epoch(

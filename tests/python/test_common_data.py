@@ -36,13 +36,18 @@ LEAK, ORDER = "train on examples that the other holds out", "in another order"
     ("body", "flags", "error"),
     [
         ("train(join(x[order[:80]], shuffle=True))", "", LEAK),
-        ("train(join(Subset(x, order[:80])))", "--mode async", LEAK),
+        pytest.param("train(join(Subset(x, order[:80])))", "--mode async", LEAK, marks=pytest.mark.slow),
         ("train(join(windlass.shard(x[np.sort(order[:80])])))", "--mode fedavg", LEAK),
         ("train(join(x[order]))", "", ORDER),
-        ("train(join(x[order], shuffle=True))", "--mode fedavg", ORDER),
+        pytest.param("train(join(x[order], shuffle=True))", "--mode fedavg", ORDER, marks=pytest.mark.slow),
         ("train(join(windlass.shard(x[order]), shuffle=True))", "", ORDER),
         ("train(join(Stream(x[order])))", "", "streams have examples in common"),
-        ("train(join(Stream(x[order])))", "--mode async", "streams have examples in common"),
+        pytest.param(
+            "train(join(Stream(x[order])))",
+            "--mode async",
+            "streams have examples in common",
+            marks=pytest.mark.slow,
+        ),
     ],
 )
 def test_examples_that_repeat_or_go_missing_fail_the_run(workspace, body, flags, error):

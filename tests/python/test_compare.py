@@ -130,7 +130,7 @@ def test_the_comparison_script_runs_with_smaller_settings(workspace, arguments, 
 @pytest.mark.parametrize(
     "flags",
     [
-        "--workers 2 --seeds 2",
+        pytest.param("--workers 2 --seeds 2", marks=pytest.mark.slow),
         "--vary workers=1,2",
         pytest.param("--vary partition=iid,dirichlet:0.5,shards:2", marks=pytest.mark.slow),
     ],

@@ -45,7 +45,15 @@ def test_a_built_in_model_ties_with_itself_and_its_clock_starts_after_loading(wo
 
 
 @requires("torch")
-@pytest.mark.parametrize("kind", ["join", "plain", "ddp", pytest.param("ddp-slices", marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "kind",
+    [
+        pytest.param("join", marks=pytest.mark.slow),
+        "plain",
+        "ddp",
+        pytest.param("ddp-slices", marks=pytest.mark.slow),
+    ],
+)
 def test_a_script_is_measured_as_it_measures_itself(workspace, kind):
     flags = "--modes sync,again=sync,async,fedavg --workers 2" + " --sync-every 4" * (kind == "ddp-slices")
     python = [torch_python()] + ["-m", "windlass"] * (kind != "join")

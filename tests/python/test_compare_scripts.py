@@ -81,7 +81,9 @@ def test_every_figure_is_a_file_and_the_report_names_its_origin(workspace):
     assert [file.name for file in figures.glob("accuracy*")] == ["accuracy-copy.svg"]
 
 
-@pytest.mark.parametrize(("flags", "path"), [("", "{run}/w.npy"), ("--collect w.npy", "w.npy")])
+@pytest.mark.parametrize(
+    ("flags", "path"), [("", "{run}/w.npy"), pytest.param("--collect w.npy", "w.npy", marks=pytest.mark.slow)]
+)
 def test_the_order_of_the_modes_does_not_change_their_models(workspace, flags, path):
     for out, modes in ("a", "sync,fedavg"), ("b", "fedavg,sync"):
         done = compare(workspace, f"--modes {modes} {PATTERN} {flags}", f"{path} {{workers}}", out=out)
@@ -112,8 +114,10 @@ UNSEEDED = WARM.replace("np.load(path) if os.path.exists(path) else ", "").repla
     "saving",
     [
         "np.save(path, run.finish()[0])",
-        "np.save('new.npy', run.finish()[0]); os.replace('new.npy', path)",
-        "np.save(path, run.finish()[0]); np.load(path)",
+        pytest.param(
+            "np.save('new.npy', run.finish()[0]); os.replace('new.npy', path)", marks=pytest.mark.slow
+        ),
+        pytest.param("np.save(path, run.finish()[0]); np.load(path)", marks=pytest.mark.slow),
         "os.path.exists(path) or np.save(path, np.ones(9)); np.load(path)",
     ],
     ids=["overwrites", "replaces", "reloads", "downloads"],

@@ -44,9 +44,16 @@ def train(workspace, source, flags, code=0):
     ("source", "flags", "captured"),
     [
         (f"{JOIN}; capture(step)", "--mode fedavg --sync-every 16", "optimizer.step()"),
-        (f"{JOIN}; capture(backward)", "", "a backward() that has to average"),
+        pytest.param(
+            f"{JOIN}; capture(backward)", "", "a backward() that has to average", marks=pytest.mark.slow
+        ),
         (f"{JOIN}; backward(); capture(optimizer.step)", "", "optimizer.step()"),
-        ("step(); graph = capture(step); windlass.torch.join(model, optimizer)", "", "optimizer.step()"),
+        pytest.param(
+            "step(); graph = capture(step); windlass.torch.join(model, optimizer)",
+            "",
+            "optimizer.step()",
+            marks=pytest.mark.slow,
+        ),
         (
             "windlass.torch.join(model, optimizer, share='gradients'); step(); capture(step)",
             "--mode async",

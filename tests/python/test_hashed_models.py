@@ -105,7 +105,17 @@ def test_fedavg_matches_numpy(workspace, libsvm, proximal):
     np.testing.assert_allclose(np.r_[model["bias"], model["features"][1:30, 0]], w, atol=1e-5)
 
 
-@pytest.mark.parametrize("mode", ["sync", "async", "ssp", "fedavg", "fedbuff", "sync --membership elastic"])
+@pytest.mark.parametrize(
+    "mode",
+    [
+        "sync",
+        "async",
+        pytest.param("ssp", marks=pytest.mark.slow),
+        "fedavg",
+        pytest.param("fedbuff", marks=pytest.mark.slow),
+        pytest.param("sync --membership elastic", marks=pytest.mark.slow),
+    ],
+)
 def test_the_metrics_of_a_run_are_those_of_its_predictions(workspace, mode):
     from sklearn.metrics import log_loss, roc_auc_score
 

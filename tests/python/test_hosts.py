@@ -147,7 +147,7 @@ def test_localhost_and_a_directory_that_is_already_there(network):
     assert "the copy of train.py on worker 1 differs" in done.stderr and not network.copy_on(1).exists()
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
+@pytest.mark.parametrize("number", [signal.SIGINT, pytest.param(signal.SIGKILL, marks=pytest.mark.slow)])
 def test_a_stopped_command_leaves_only_a_checkpoint_and_spares_another_launch(network, number):
     process, other = (start_slowly(network, f"train --name {name} --servers 3 {PYTHON}") for name in "ab")
     os.killpg(process.pid, number)

@@ -211,7 +211,11 @@ def test_lightning_without_a_process_group_ends_with_the_remedy(workspace):
     [
         ("no group", "requires a PyTorch script that has opened a process group"),
         ("no DDP", "the gradient of weight differs between the processes of a worker"),
-        ("more steps", "is finishing its training, but process 1 is calling optimizer.step()"),
+        pytest.param(
+            "more steps",
+            "is finishing its training, but process 1 is calling optimizer.step()",
+            marks=pytest.mark.slow,
+        ),
         ("exception", "process 1 of the worker failed: AssertionError: out of luck"),
     ],
 )

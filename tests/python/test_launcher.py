@@ -218,9 +218,12 @@ def test_compare_reuses_runs_until_the_script_changes(workspace):
 @pytest.mark.parametrize(
     "source",
     [
-        "import settings" + script(step="settings.STEP"),
+        pytest.param("import settings" + script(step="settings.STEP"), marks=pytest.mark.slow),
         script(step="settings.STEP", each_step="import settings"),
-        script(step=1, evaluate="lambda arrays: arrays[0][0] * __import__('settings').STEP"),
+        pytest.param(
+            script(step=1, evaluate="lambda arrays: arrays[0][0] * __import__('settings').STEP"),
+            marks=pytest.mark.slow,
+        ),
     ],
     ids=["before joining", "during training", "during evaluation"],
 )

@@ -101,6 +101,7 @@ def test_sums_match_one_process_and_resume_bitwise_on_other_nodes(network, works
     np.testing.assert_array_equal(workspace.model()["weight"], whole)
 
 
+@pytest.mark.slow
 @requires("torch")
 @pytest.mark.parametrize("dtype", ["bfloat16", pytest.param("float16", marks=pytest.mark.slow)])
 def test_a_half_precision_all_reduce_sends_one_rounded_sum_per_node(network, workspace, dtype):

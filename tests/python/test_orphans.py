@@ -65,9 +65,9 @@ def kill_launcher(workspace, survivors, command, processes):
 @pytest.mark.parametrize(
     ("source", "processes"),
     [
-        ("import windlass\nwindlass.rank()\nhang()", 1),
+        pytest.param("import windlass\nwindlass.rank()\nhang()", 1, marks=pytest.mark.slow),
         (JOIN + "hang()", 1),
-        (JOIN + "run.finish()\nhang()", 1),
+        pytest.param(JOIN + "run.finish()\nhang()", 1, marks=pytest.mark.slow),
         (JOIN + "if os.fork() == 0: hang()\nregister()\ntime.sleep(600)", 2),
         (JOIN.replace("})", "}, evaluate=hang)") + "hang()", 2),
     ],

@@ -69,7 +69,7 @@ NESTEROV = {"lr": 0.7, "momentum": 0.9, "nesterov": True}
     ("device", "flags", "interval", "outer", "tolerance"),
     [
         ("cpu", f"--mode diloco --sync-every 4 {EXACT}", 4, NESTEROV, 1e-5),
-        pytest.param("cuda", "--push-codec bf16", 1, {"lr": 1}, 2e-3, marks=gpu),
+        pytest.param("cuda", "--push-codec bf16", 1, {"lr": 1}, 2e-3, marks=[gpu, pytest.mark.slow]),
         pytest.param("cpu", "--push-codec bf16", 1, {"lr": 1}, 2e-3, marks=slow),
         pytest.param("cpu", "", 1, {"lr": 1}, 1e-5, marks=slow),
         pytest.param("cuda", "--mode fedavg", 5, {"lr": 1}, 1e-5, marks=[gpu, slow]),

@@ -149,6 +149,7 @@ def test_missing_labels_are_named(become):
         windlass.shard(X)
 
 
+@pytest.mark.fresh_interpreter
 def test_no_other_library_is_imported(workspace):
     script = """
         import sys, windlass

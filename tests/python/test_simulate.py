@@ -94,10 +94,12 @@ def test_sync_trains_the_model_of_a_real_run(workspace, is_script):
     [
         "--mode sync --backup 1 --link-latency 10ms",
         "--mode async --in-flight 2 --optimizer momentum",
-        "--mode ssp --staleness 1 --slow-workers 1 --push-codec topk:1% --pull-codec int8",
-        "--mode batchsync --buffer 2 --server-link-rate 100mbit",
+        pytest.param(
+            "--mode ssp --staleness 1 --slow-workers 1 --push-codec topk:1% --pull-codec int8", marks=slow
+        ),
+        pytest.param("--mode batchsync --buffer 2 --server-link-rate 100mbit", marks=slow),
         "--mode fedavg --clients 100 --cohort 4 --ask 6 --client-dropout 0.1 --aggregate median",
-        "--mode fedbuff --clients 100 --buffer 2 --push-codec int8",
+        pytest.param("--mode fedbuff --clients 100 --buffer 2 --push-codec int8", marks=slow),
     ],
 )
 def test_a_built_in_model_repeats(workspace, flags):
@@ -110,7 +112,7 @@ def test_a_built_in_model_repeats(workspace, flags):
 @pytest.mark.parametrize(
     ("flags", "arguments"),
     [
-        ("--mode async --in-flight 2", ["ddp", "collectives"]),
+        pytest.param("--mode async --in-flight 2", ["ddp", "collectives"], marks=slow),
         ("--mode diloco --sync-every 4 --in-flight 2 --link-rate 200mbit", []),
         pytest.param("--mode sync", ["ddp", "collectives"], marks=slow),
         pytest.param("--mode async --balance --slow-workers 1", [], marks=slow),
@@ -179,6 +181,7 @@ def test_a_comparison_measures_one_step_time_and_labels_its_estimates(workspace)
     assert len(workspace.json("again/report.json")["modes"]) == 3
 
 
+@slow
 def test_the_winner_changes_at_the_bandwidth_that_the_report_gives(workspace):
     flags = "--model mlp:784-32-10 --epochs 2 --workers 4 --clients 4 --fraction 1 --local-steps 50"
     flags += " --simulate --modes sync,fedavg --step-time const:10ms --target 0.9 --no-baselines"

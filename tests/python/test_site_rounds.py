@@ -119,7 +119,8 @@ def models_of(study, script, flags, name):
 
 def cases():
     for seed, kind, flags in itertools.product(range(12), ["torch", "arrays"], SETTINGS):
-        marks = [requires("torch")] * (kind == "torch") + [pytest.mark.slow] * (seed > 0)
+        is_in_ci = seed == 0 and (kind == "torch" or flags in SETTINGS[:2])
+        marks = [requires("torch")] * (kind == "torch") + [pytest.mark.slow] * (not is_in_ci)
         yield pytest.param(kind, flags, seed, marks=marks, id=f"{kind}-{flags.replace(' ', '')}-{seed}")
 
 

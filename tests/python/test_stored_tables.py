@@ -192,7 +192,13 @@ def test_a_partition_of_a_delta_table_is_rejected(workspace, windlass):
 
 
 @pytest.mark.parametrize(
-    "flags", ["", "--model logistic", "--validation 200", "--model logistic --validation 200"]
+    "flags",
+    [
+        "",
+        pytest.param("--model logistic", marks=pytest.mark.slow),
+        pytest.param("--validation 200", marks=pytest.mark.slow),
+        "--model logistic --validation 200",
+    ],
 )
 def test_a_file_that_has_grown_does_not_test_on_memorized_rows(workspace, windlass, flags):
     rng = np.random.default_rng(0)

@@ -29,7 +29,7 @@ def complete_cases(workspace, launcher, workers, seeds):
 @pytest.mark.parametrize(
     ("method", "mode", "workers", "seeds"),
     [
-        ("none", "sync", 2, range(-5, 8)),
+        pytest.param("none", "sync", 2, range(-5, 8), marks=pytest.mark.slow),
         pytest.param("fork", "async", 3, range(40, 48), marks=pytest.mark.ci),
         pytest.param("spawn", "sync", 2, range(2), marks=pytest.mark.slow),
         pytest.param("none", "sync", 3, range(100, 300), marks=pytest.mark.slow),

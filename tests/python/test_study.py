@@ -119,7 +119,9 @@ def test_a_study_ends_when_its_sites_run_out_of_epochs_and_can_be_extended(study
     study.assert_matches(cohorts + [[0, 1, 2]] * 8, range(3))
 
 
-@pytest.mark.parametrize("remedy", ["arrival", "revocation", "more epochs"])
+@pytest.mark.parametrize(
+    "remedy", ["arrival", pytest.param("revocation", marks=pytest.mark.slow), "more epochs"]
+)
 def test_a_site_without_epochs_is_not_counted_as_ready(study, remedy):
     server = study.start([0, 1, 2], "--rounds 3 --join-timeout 1 --rejoin-timeout 1")
     sites = [study.site(0), study.site(1, "--epochs 1")]

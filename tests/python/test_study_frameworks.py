@@ -72,6 +72,7 @@ def test_a_pytorch_site_with_epochs_left_ends_with_a_model_file_that_loads(study
     assert np.abs(loaded.model[1].running_var.numpy() - 1).max() > 0.1
 
 
+@pytest.mark.slow
 @requires("keras", "jax")
 def test_the_example_learns_mnist_and_stops_with_the_study(study, monkeypatch):
     monkeypatch.delenv("KERAS_BACKEND")

@@ -52,7 +52,12 @@ def test_the_defaults_learn_a_wide_table(workspace, flags):
 
 
 @pytest.mark.parametrize(
-    "flags", ["--mode fedavg --partition column:city", "--model fm:8 --mode fedavg", "--model fm:8"]
+    "flags",
+    [
+        pytest.param("--mode fedavg --partition column:city", marks=pytest.mark.slow),
+        "--model fm:8 --mode fedavg",
+        pytest.param("--model fm:8", marks=pytest.mark.slow),
+    ],
 )
 def test_the_defaults_survive_a_city_that_is_an_outlier_in_every_column(workspace, flags):
     rng = np.random.default_rng(0)

@@ -80,6 +80,7 @@ def language_model_commands():
         yield pytest.param(flags, marks=[pytest.mark.slow] if index else [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flags", list(language_model_commands()))
 def test_the_language_model_learns(workspace, flags):
     budget = ["--max-bytes", 20_000, "--epochs", 3, "--batch-size", 8]

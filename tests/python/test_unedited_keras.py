@@ -135,6 +135,7 @@ def test_one_command_compares_one_two_and_three_hosts(workspace):
 
 
 @requires("jax", "torch")
+@pytest.mark.fresh_interpreter
 def test_a_script_without_pytorch_does_not_import_it(workspace):
     workspace.write("import sys, jax\nprint('imported:', 'torch' in sys.modules)")
     assert (

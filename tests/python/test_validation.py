@@ -159,7 +159,7 @@ def fit(workspace, backend, flags, source=KERAS):
 @pytest.mark.parametrize(
     ("backend", "mode"),
     [
-        pytest.param("jax", "sync", marks=requires("jax")),
+        pytest.param("jax", "sync", marks=[requires("jax"), slow]),
         pytest.param("torch", "fedavg", marks=requires("torch")),
         pytest.param("jax", "fedavg", marks=[requires("jax"), slow]),
         pytest.param("torch", "sync", marks=[requires("torch"), slow]),

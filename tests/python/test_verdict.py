@@ -60,12 +60,19 @@ def sheet(workspace, name="report.csv"):
             "a straggler (worker 3)",
             "--set sync:backup=1",
         ),
-        ("fedavg", "--clients 4 --partition shards:2 --local-steps 28", "on skewed data", "--local-steps 7"),
-        (
+        pytest.param(
+            "fedavg",
+            "--clients 4 --partition shards:2 --local-steps 28",
+            "on skewed data",
+            "--local-steps 7",
+            marks=pytest.mark.slow,
+        ),
+        pytest.param(
             "sync",
             "--batch-size 512 --lr auto --target 0.88",
             "batch size is 2,048 instead of 512",
             "--batch-size 128",
+            marks=pytest.mark.slow,
         ),
     ],
     ids=["slow link", "straggler", "skewed data", "large batch"],
@@ -101,7 +108,7 @@ def test_a_model_that_is_too_small_stays_on_one_machine(workspace):
     assert alone["wire_bytes_up"] == alone["wire_bytes_down"] == 0
 
 
-@pytest.mark.parametrize("values", ["1,4", "2,4"])
+@pytest.mark.parametrize("values", ["1,4", pytest.param("2,4", marks=pytest.mark.slow)])
 def test_one_worker_is_the_only_row_at_1_and_the_unit_of_every_speedup(workspace, values):
     compare(workspace, f"{CLUSTER} --modes sync,async --step-time const:5ms --vary workers={values}")
     rows = sheet(workspace, "sweep.csv")
@@ -110,6 +117,7 @@ def test_one_worker_is_the_only_row_at_1_and_the_unit_of_every_speedup(workspace
         assert float(row["examples_per_s"]) == pytest.approx(float(row["speedup"]) * 64 / 0.005, rel=0.02)
 
 
+@pytest.mark.slow
 def test_one_worker_is_trained_once_for_all_link_rates_and_competes_at_each(workspace):
     flags = (
         f"{CLUSTER} --modes async --workers 4 --lr 0.1 --step-time const:5ms --vary link-rate=10mbit,1gbit"

@@ -88,6 +88,7 @@ def test_it_trains(start, mode, flags):
     assert len(examples) == 2 and sum(map(int, examples)) >= summary["examples"]
 
 
+@pytest.mark.slow
 @pytest.mark.ci
 def test_its_example_is_ranked_on_equal_terms(tmp_path):
     example = "\n".join(re.findall(r"^#   (.*)", SCRIPT.read_text(), re.MULTILINE))
@@ -157,7 +158,9 @@ def test_an_interrupt_stops_every_process(start, send, number):
     cluster.finish(130)
 
 
-@pytest.mark.parametrize("identity", ["server-1.pem", "worker-1.pem", "observer.pem"])
+@pytest.mark.parametrize(
+    "identity", [pytest.param("server-1.pem", marks=pytest.mark.slow), "worker-1.pem", "observer.pem"]
+)
 def test_a_failed_process_stops_the_others(start, identity):
     cluster = start(*ENDLESS)
     cluster.wait_until_training()
