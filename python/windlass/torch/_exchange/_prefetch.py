@@ -30,7 +30,8 @@ def may_read_ahead() -> bool:
         return frame is not None and frame.f_code.co_name != "<genexpr>"
     code = frame.f_code
     owner = type(frame.f_locals.get(code.co_varnames[0]) if code.co_argcount else None)
-    is_method = any(code.co_qualname == f"{kind.__qualname__}.{code.co_name}" for kind in owner.__mro__)
+    is_in_class = any(code.co_qualname == f"{kind.__qualname__}.{code.co_name}" for kind in owner.__mro__)
+    is_method = is_in_class or code.co_varnames[:1] == ("self",)
     return is_method and any(hasattr(owner, name) for name in ("__next__", "next", "__iter__"))
 
 
