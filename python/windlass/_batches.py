@@ -57,9 +57,13 @@ class StreamEpoch(Epoch):
         iterate: Callable[[], Iterable[Any]],
         count_examples: Callable[[Any], int],
         source: Any = None,
+        sizes: Callable[[int], list[int]] | None = None,
     ) -> None:
-        """`source` is the object that `iterate` reads, if it may have random number generators."""
-        self._strategy, self._count_examples = strategy, count_examples
+        """`source` is the object that `iterate` reads, if it may have random number generators.
+
+        `sizes` returns the sizes of all workers' batches from this worker's, if the others cannot be asked.
+        """
+        self._strategy, self._count_examples, self._sizes = strategy, count_examples, sizes
         # The offset counts the batches of all workers.
         self.completed = self._delivered = cursor.offset // world_size()
         if cursor.details is not None:
@@ -89,7 +93,7 @@ class StreamEpoch(Epoch):
     def next(self) -> Batch | None:
         data = self._ahead.pop() if self._ahead else next(self._batches, _END)
         examples = 0 if data is _END else self._count_examples(data)
-        sizes = self._gather_sizes(examples)
+        sizes = (self._sizes or self._gather_sizes)(examples)
         if not any(sizes):
             return None
         if data is _END and self._filler is _END:

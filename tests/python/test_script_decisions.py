@@ -371,25 +371,54 @@ def test_sync_loses_at_most_one_step_for_each_prefetched_batch_that_is_skipped(w
         assert not np.array(weights)[bad].any() and np.count_nonzero(weights) >= 24 - 4 * len(bad)
 
 
-def test_an_accumulating_script_may_skip_any_batch_of_a_prefetcher(workspace):
-    source = """
-    model = torch.nn.Linear(24, 1, bias=False)
-    optimizer = torch.optim.SGD(model.parameters(), lr=1)
-    kinds["generator"] = lambda loader: ahead(loader, 0)
-    for kind in "one", "object", "generator":
-        for bad in [0], [2, 6], [4], [10], [22]:
-            for index, inputs in enumerate(kinds[kind](DataLoader(torch.eye(24), 2))):
-                if inputs[:, bad].any():
-                    continue
-                model(inputs).mean().backward()
-                if index % 2:
-                    optimizer.step()
-                    optimizer.zero_grad()
-    next(iter(loader))
-    result(model.weight.tolist())
-    """
-    first, second = on_workers(workspace, PREFETCHERS + textwrap.dedent(source))
-    assert first == second
+SKIPPING_AT_RANDOM = """
+import random
+model = torch.nn.Linear(48, 1, bias=False)
+optimizer = torch.optim.SGD(model.parameters(), lr=1)
+scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9999)
+rows, draws = torch.eye(48), random.Random({seed})
+class Stream(IterableDataset):
+    def __iter__(self): return iter(rows)
+loader = DataLoader({data}, 2)
+kinds["generator"] = lambda loader: ahead(loader, 0)
+for kind in {kinds}:
+    for bad in [0], [2, 6], [46], *(draws.sample(range(48), draws.randint(0, 4)) for _ in range({draws})):
+        torch.nn.init.zeros_(model.weight)
+        optimizer.zero_grad()
+        for index, inputs in enumerate(kinds[kind](loader)):
+            if inputs[:, bad].any():
+                continue
+            (-model(inputs).mean()).backward()
+            if is_last := (index + 1) % {accumulation} == 0:
+                torch.nn.utils.clip_grad_norm_(model.parameters(), 0.1)
+                optimizer.step()
+                optimizer.zero_grad()
+            if is_last or {is_by_batch}:
+                scheduler.step()
+        result([bad, model.weight[0].tolist()])
+"""
+
+
+@pytest.mark.parametrize(
+    ("data", "accumulation", "is_by_batch", "workers", "seed"),
+    [("rows", 2, False, 2, 0), ("Stream()", 1, False, 2, 0), ("rows", 2, True, 3, 0)]
+    + [
+        pytest.param(data, accumulation, seed % 2, 2 + seed // 3, seed, marks=slow)
+        for data in ("rows", "Stream()")
+        for accumulation in (1, 2, 4)
+        for seed in (1, 2, 3, 4)
+    ],
+)
+def test_a_script_may_skip_any_batches_of_any_prefetcher(
+    workspace, data, accumulation, is_by_batch, workers, seed
+):
+    kinds, draws = ["three", "one", "object", "generator", "thread"], 8 if seed else 1
+    source = PREFETCHERS + SKIPPING_AT_RANDOM.format(**locals())
+    first, *others = on_workers(workspace, source, workers=workers)
+    assert others == [first] * (workers - 1) and len(first) == (3 + draws) * len(kinds)
+    for bad, weights in first:
+        lost = 2 * len(bad) * (2 * workers * accumulation)
+        assert not np.array(weights)[bad].any() and np.count_nonzero(weights) >= 48 - lost
 
 
 def test_a_script_with_two_backward_passes_may_skip_a_batch_of_a_stream(workspace):

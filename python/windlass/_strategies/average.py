@@ -27,7 +27,7 @@ from .table_sharing import TableSharing
 # What each worker sends with its gradients: whether it had a real batch, whether it has loaded weights, a
 # hash of its optimizer settings, a hash of its first gradient, a hash of its fingerprint if it has one, and
 # its `Pace`.
-_HEADER = struct.Struct("<??IIIQ?QQ")
+_HEADER = struct.Struct("<??IIIQ?Q?")
 _ACTIVITY = "averaging gradients"
 
 # Gradients in one flat array, and their lengths.
@@ -43,8 +43,8 @@ class Pace(NamedTuple):
     has_skipped: bool = False
     # If it has skipped the epoch's first batches, how many of those it has yet to sit out.
     skipped_first: int = 0
-    # The batches that a prefetcher had loaded ahead at the epoch's first gradient, without known skips.
-    loaded_ahead: int = 0
+    # Whether it might skip a batch unnoticed, in a way that shifts its steps.
+    needs_lockstep: bool = False
 
 
 class Average(Strategy):
@@ -61,7 +61,7 @@ class Average(Strategy):
         self._mean = np.empty(0, np.float32)
         # The weight of an exchange in place.
         self._weight = 0.0
-        self._exchanges = 0
+        self.exchanges = 0
         self._begins_step = True
         # Whether this worker has taken another's batch in place of one that its script has skipped.
         self.may_repeat_batch = False
@@ -149,7 +149,7 @@ class Average(Strategy):
         return self._receive(*result)
 
     def _header(self, gradients: Sequence[Flat], weight: float, settings: bytes) -> bytes:
-        first = _hash_unless_zero(gradients) if self._exchanges == 0 and not self.may_repeat_batch else 0
+        first = _hash_unless_zero(gradients) if self.exchanges == 0 and not self.may_repeat_batch else 0
         parameters = 0 if self._fingerprint is None else zlib.crc32(_tree.dumps(self._fingerprint))
         hashes = zlib.crc32(settings), first, parameters
         return _HEADER.pack(weight > 0, self.has_loaded_weights, *hashes, *self.pace)
@@ -161,7 +161,7 @@ class Average(Strategy):
     def _receive(self, result: tuple[list[bytes | None], int], is_mean_finite: bool) -> list[bytes]:
         messages = self.peers.receive(result)
         self._check_headers({rank: _HEADER.unpack_from(message) for rank, message in messages.items()})
-        self._exchanges, self._begins_step, _exit.failure = self._exchanges + 1, False, None
+        self.exchanges, self._begins_step, _exit.failure = self.exchanges + 1, False, None
         self._has_seen_nan |= not is_mean_finite
         return [message[_HEADER.size :] for message in messages.values() if message[0]]
 
@@ -221,7 +221,7 @@ class Average(Strategy):
 
     def safe_point(self, place: Place) -> None:
         is_possible = self.progress.target is None and not self._checkpoints.is_repeating and not self.is_over
-        if self.peers.signals & CHECKPOINT and is_possible and self._exchanges and not self.is_in_step:
+        if self.peers.signals & CHECKPOINT and is_possible and self.exchanges and not self.is_in_step:
             self._save_checkpoint(place)
 
     def _save_checkpoint(self, place: Place | None) -> None:
@@ -263,7 +263,7 @@ class Average(Strategy):
         self.client.finish_training(self.progress.training)
         # A worker with more steps may have published since this one.
         self._published = {}
-        own = (self._exchanges, self.has_loaded_weights, drift.fingerprint(self.replica))
+        own = (self.exchanges, self.has_loaded_weights, drift.fingerprint(self.replica))
         self.check_finite()
         found = self.peers.gather(own, "finishing its training")
         # Workers that had fewer steps lack the last ones.

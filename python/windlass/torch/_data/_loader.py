@@ -3,6 +3,7 @@
 import gc
 import itertools
 import sys
+import threading
 import weakref
 from collections.abc import Generator, Iterator
 from fractions import Fraction
@@ -183,12 +184,15 @@ class PartitionedLoader:
             # Skipping a part of a batch would leave the optimizer with its signal to skip a step.
             cursor.offset = 0
         if self._batching is None or self._fetcher is None:
+            # The calls of a prefetching thread would get between those of the training.
+            is_alone = training.averages and threading.current_thread() is not threading.main_thread()
             return StreamEpoch(
                 training.strategy,
                 cursor,
                 lambda: self._own_stream(training, cursor.epoch),
                 self._examples_in,
                 self.original,
+                self._stream.known_sizes if is_alone else None,
             )
         if cursor.is_resumed and cursor.offset and training.strategy.averages and self.original.num_workers:
             note(

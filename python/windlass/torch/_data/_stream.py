@@ -10,6 +10,7 @@ import contextlib
 import functools
 import itertools
 import json
+import threading
 import zlib
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -24,7 +25,7 @@ from ..._runtime._launcher import rank, report_changed_resume, world_size
 from ..._state._files import write_atomically
 from ..._strategies import Average, Strategy
 from ..._strategies.store import CoordinatorStore
-from ..._windlass import RunEnded
+from ..._windlass import Refused, RunEnded
 from .. import _compat
 from ._stream_random import StreamRandom
 
@@ -68,6 +69,13 @@ class Stream:
         self._may_be_reordered = False
         # The numbers of an iterator, which continues where its previous epoch has ended.
         self._continued: StreamRandom | None = None
+        # Whether the stream has ended with a batch for an earlier rank, but none for this one.
+        self._lacks_last_batch = False
+
+    def known_sizes(self, examples: int) -> list[int]:
+        """Returns the size of this worker's batch, and a 1 if it has none but knows that another has one."""
+        is_filler, self._lacks_last_batch = self._lacks_last_batch, False
+        return [examples, 1] if is_filler else [examples]
 
     def own_batches(
         self, read: Callable[[], Iterator[Any]], strategy: Strategy | None, epoch: int
@@ -191,6 +199,7 @@ class Stream:
                         if len(group) < world_size() or position in _CHECKSUM_POSITIONS:
                             _agreement.record("streams", f"{self._number}:{position}", checksum)
                             _agreement.compare(strategy.launcher)
+                self._lacks_last_batch = 0 < len(group) <= rank()
                 yield from group[rank() : rank() + 1]
         finally:
             numbers.finish()
@@ -235,7 +244,13 @@ class Stream:
         if not (self._is_common and self._is_identical):
             return
         self._samples = dict([*self._samples.items(), (place, _fingerprint_of(batches))][-_SAMPLES_MAX:])
-        posted = _post(strategy, f"later batches of stream {self._number}", self._samples)
+        try:
+            posted = _post(strategy, f"later batches of stream {self._number}", self._samples)
+        except Refused:
+            if threading.current_thread() is threading.main_thread():
+                raise
+            # The client is busy with the training's gradients. The next post includes this sample.
+            return
         columns = ([samples[place] for samples in posted if place in samples] for place in self._samples)
         if not all(_may_be_augmented(found[0], other) for found in columns for other in found[1:]):
             raise refused(

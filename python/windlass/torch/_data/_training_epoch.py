@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch.utils.data import RandomSampler
 
-from ..._batches import Batch, Epoch, deliver
+from ..._batches import Batch, Epoch, StreamEpoch, deliver
 from ..._errors import refused, warn
 from ..._runtime._launcher import world_size
 from ..._runtime._plain_loops import Length, counts_batches, length_of_training
@@ -17,6 +17,7 @@ from ..._runtime._replace import replaced
 from ..._state._progress import Cursor
 from ..._strategies import Average
 from .._exchange._average import AverageTraining
+from .._exchange._lockstep import Intent
 from .._exchange._prefetch import Prefetch, QueuedEpoch, may_read_ahead
 from .._exchange._training import Training
 from ._balanced import BalancedEpoch
@@ -170,7 +171,14 @@ class TrainingEpoch:
         training = self._training
         if isinstance(training, AverageTraining):
             self._skips = Skips(training, self._epoch.source)
-            training.strategy.pace = training.strategy.pace._replace(loaded_ahead=0)
+            is_stream = isinstance(self._epoch.source, StreamEpoch)
+            if is_stream and threading.current_thread() is not threading.main_thread():
+                # Only the announcements show whether the workers' streams are equally long.
+                training.lockstep.is_required = training.lockstep.is_lost = True
+            elif is_stream:
+                # Loading a batch of a stream needs the others, which may be exchanging their first gradient.
+                training.lockstep.is_required |= may_read_ahead()
+                self._epoch.before_loading = lambda: training.await_others(Intent.PAUSE)
         if training.schedules is None:
             training.scheduler_steps.find()
         if training.between_epochs is not None:
@@ -204,6 +212,8 @@ class TrainingEpoch:
                     if cursor.has_trained and not loader.has_trained:
                         loader.on_first_training(training, cursor)
             is_complete = True
+            if isinstance(training, AverageTraining):
+                training.await_others(Intent.END)
             self._check_complete(training.strategy.progress.steps - steps_before)
         finally:
             training.on_epoch_end(self)

@@ -21,10 +21,14 @@ from .._transfer import Producers
 from ._early import EarlySending
 from ._flat import GradientLayout, GradientStates, own_gradient
 from ._in_place import Exchange
+from ._lockstep import Intent, Lockstep
 from ._loss import LossCheck, is_check_due
 from ._shown_loss import shown_loss
 from ._training import Training
 
+# This many steps show whether a script accumulates gradients.
+_TELLING_STEPS = 3
+# Unlike a function in Python, this costs next to nothing for each tensor.
 _exists = functools.partial(operator.is_not, None)
 
 
@@ -42,6 +46,7 @@ class AverageTraining(Training):
         self._structure = list(map(id, replica.parameters().values()))
         self._layout = GradientLayout(replica.parameters())
         self._loss_check = LossCheck()
+        self.lockstep = Lockstep(strategy, self._join_exchange, self.scheduler_steps.equalize)
         strategy.catch_up = self._catch_up
         # Activation checkpointing looks up rows during the backward pass, for which the client must be free.
         self._early = EarlySending(strategy.launcher.overlaps and not replica.tables)
@@ -93,21 +98,48 @@ class AverageTraining(Training):
         return trained > 0 and 3 * self.scheduler_steps.stepped_batches <= 2 * trained
 
     def sit_out(self) -> bool:
-        self.strategy.pace = self.strategy.pace._replace(has_skipped=True)
-        self._exchange(self._weight())
-        self.strategy.pace = self.strategy.pace._replace(has_skipped=False)
+        self.lockstep.before_exchange()
+        self._join_exchange()
         if all(pace.has_skipped for pace in self.strategy.paces):
             self.scheduler_steps.is_void = False
             return False
-        if not self.accumulates:
-            # The script has also skipped any `zero_grad` that follows its step.
-            for parameter in self.replica.parameters().values():
-                parameter.grad = None
         return True
 
+    def _join_exchange(self) -> None:
+        self.strategy.pace = self.strategy.pace._replace(has_skipped=True)
+        self._finish(
+            self._open_exchange(self._current_layout(), self._weight(), self.steps.loss_before_step())
+        )
+        self.strategy.pace = self.strategy.pace._replace(has_skipped=False)
+        if not (self.accumulates or all(pace.has_skipped for pace in self.strategy.paces)):
+            # The script has also skipped any `zero_grad` that follows its step.
+            self._drop_gradients()
+
+    def _drop_gradients(self) -> None:
+        for parameter in self.replica.parameters().values():
+            parameter.grad = None
+
+    def await_others(self, intent: Intent) -> bool:
+        """Like `Lockstep.wait`. No worker steps on the gradients that the others compute in the meantime."""
+        if any(prefetch.is_concurrent for prefetch in self.prefetches):
+            return False
+        exchanges = self.strategy.exchanges
+        has_ended = self.lockstep.wait(intent)
+        if has_ended and self.strategy.exchanges > exchanges:
+            self._drop_gradients()
+        return has_ended
+
     def _catch_up(self) -> None:
-        for prefetch in self.prefetches:
-            prefetch.catch_up()
+        if not self.lockstep.is_required:
+            for prefetch in self.prefetches:
+                prefetch.catch_up()
+        elif self.await_others(Intent.PAUSE):
+            for prefetch in self.prefetches:
+                prefetch.pass_rest()
+
+    def end_prefetches(self) -> None:
+        self._catch_up()
+        super().end_prefetches()
 
     def backward(self, run_backward: Callable[[], None], roots: Any, loss: Loss | None) -> None:
         if self.scheduler_steps.is_void:
@@ -141,17 +173,7 @@ class AverageTraining(Training):
         else:
             shown = shown_loss(roots) if self.scheduler_steps.adapts else None
             self._finish(exchange or self._begin(layout, self._weight(), reported), shown)
-            self._align_prefetches()
         self.steps.on_backward(loss)
-
-    def _align_prefetches(self) -> None:
-        """A worker that has loaded further ahead than another has skipped the epoch's first batches."""
-        strategy = self.strategy
-        while strategy.pace.loaded_ahead > min(pace.loaded_ahead for pace in strategy.paces):
-            strategy.pace = strategy.pace._replace(loaded_ahead=strategy.pace.loaded_ahead - 1)
-            self.prefetches[-1].pass_skipped()
-            self._exchange(self._weight())
-            self._has_used_batches = True
 
     @diagnostic()
     def _check_loss(self, loss: Any) -> None:
@@ -178,6 +200,7 @@ class AverageTraining(Training):
             return lambda: self._run_closure(closure)
         if not self.scheduler_steps.is_void:
             self._average_remaining(optimizer)
+        self.scheduler_steps.is_void = not self.lockstep.agree_on_step(self.scheduler_steps.is_void)
         if self.scheduler_steps.is_void:
             # Optimizers skip a parameter without a gradient.
             for parameter in _registry.parameters_of(optimizer):
@@ -218,7 +241,14 @@ class AverageTraining(Training):
         self.strategy.after_step(0)
 
     def _begin(self, layout: GradientLayout, weight: int, loss: Loss | None) -> Exchange:
+        self.lockstep.before_exchange()
+        return self._open_exchange(layout, weight, loss)
+
+    def _open_exchange(self, layout: GradientLayout, weight: int, loss: Loss | None) -> Exchange:
         self.check_structure(layout.named)
+        may_accumulate = self.scheduler_steps.stepped_batches < _TELLING_STEPS or self.accumulates
+        is_blind = may_accumulate and not all(prefetch.is_done for prefetch in self.prefetches)
+        self.strategy.pace = self.strategy.pace._replace(needs_lockstep=is_blind or self.lockstep.is_lost)
         return Exchange(self.strategy, layout, weight, self.steps.take_examples(), loss)
 
     def _exchange(self, weight: int) -> None:
@@ -231,7 +261,7 @@ class AverageTraining(Training):
             module.gradients.follow(module.proxy)
         fraction = exchange.finish(optimizers, loss)
         self.scheduler_steps.is_void = any(pace.has_skipped for pace in self.strategy.paces)
-        self.scheduler_steps.is_void |= len({pace.loaded_ahead for pace in self.strategy.paces}) > 1
+        self.lockstep.is_required = any(pace.needs_lockstep for pace in self.strategy.paces)
         for module in tables:
             module.gradients.after_averaging(module.proxy, fraction)
         self.strategy.average_statistics(exchange.weight)

@@ -13,7 +13,7 @@ from types import FrameType
 
 from ..._batches import Batch, Epoch
 from ..._runtime._replace import replaced
-from ..._strategies import Average, Strategy
+from ..._strategies import Strategy
 
 # The generators of these packages pass each batch on before they ask for the next.
 _TRANSPARENT_PACKAGES = ("windlass", "tqdm", "rich")
@@ -40,6 +40,7 @@ class QueuedEpoch(Epoch):
 
     def __init__(self, epoch: Epoch) -> None:
         self.source, self.completed = epoch, epoch.completed
+        self.before_loading: Callable[[], object] = lambda: None
         self.queue = deque[Batch]()
         self._has_ended, self._loading = False, threading.RLock()
 
@@ -50,12 +51,16 @@ class QueuedEpoch(Epoch):
             return bool(self.queue) or not self._has_ended and self.source.may_have_next()
 
     def next(self) -> Batch | None:
-        return self.queue.popleft() if self.queue else self.source.next()
+        return self.queue.popleft() if self.queue else self._load()
+
+    def _load(self) -> Batch | None:
+        self.before_loading()
+        return self.source.next()
 
     def load(self) -> Batch | None:
         """Loads a batch for the script, and queues it without its data."""
         with self._loading:
-            batch = self.source.next() if not self._has_ended and self.source.may_have_next() else None
+            batch = self._load() if not self._has_ended and self.source.may_have_next() else None
             if batch is None:
                 self._has_ended = True
             else:
@@ -97,6 +102,15 @@ class Prefetch:
         return self._is_unprompted and not self._epoch.queue
 
     @property
+    def is_concurrent(self) -> bool:
+        """Whether the caller is a thread that loads while the script trains on another."""
+        return (
+            threading.current_thread() is self._loading_thread
+            and not self.is_done
+            and self._loading_thread not in (self._training_thread, threading.main_thread())
+        )
+
+    @property
     def _is_unprompted(self) -> bool:
         """Whether requests do not show when the script is done with a batch."""
         return self.has_loaded_all or self._loading_thread is not self._training_thread
@@ -114,20 +128,12 @@ class Prefetch:
 
     def before_backward(self) -> None:
         """Called before a backward pass."""
-        is_first, self._training_thread = not self.has_trained, threading.current_thread()
-        if is_first and isinstance(self._strategy, Average) and self._loading_thread is self._training_thread:
-            self._strategy.pace = self._strategy.pace._replace(loaded_ahead=len(self._epoch.queue))
+        self._training_thread = threading.current_thread()
         if self._is_unprompted and self._passes >= self._passes_per_batch and self._epoch.queue:
             # The forward pass has run, so this is no place for a checkpoint.
             with replaced(self._strategy, is_in_step=True):
                 self._advance()
         self._passes, self._all_passes, self._steps = self._passes + 1, self._all_passes + 1, 0
-
-    def pass_skipped(self) -> None:
-        """Moves to the next batch, because the script turns out to have skipped the current one."""
-        with replaced(self._strategy, is_in_step=True):
-            self._advance()
-        self._passes = 1
 
     def after_step(self) -> None:
         """Called after an optimizer has stepped."""
@@ -146,18 +152,12 @@ class Prefetch:
 
         Without requests, a skipped batch shows only in that this worker has fewer steps than they have.
         """
-        # A thread that loads one epoch after the other does so while the script trains.
-        is_concurrent = threading.current_thread() is self._loading_thread is not self._training_thread
-        if self.has_loaded_all and self.has_trained and not (self.is_done or is_concurrent):
+        if self.has_loaded_all and self.has_trained and not (self.is_done or self.is_concurrent):
             if all(self._sit_out() for _ in range(len(self._epoch.queue) + (not self._passes))):
-                self._pass_rest()
+                self.pass_rest()
 
-    def end(self) -> None:
+    def pass_rest(self) -> None:
         """Ends an epoch that has been loaded completely, whatever the script has done with its batches."""
-        self.catch_up()
-        self._pass_rest()
-
-    def _pass_rest(self) -> None:
         while self.has_loaded_all and not self.is_done:
             self._advance()
 

@@ -72,11 +72,26 @@ class SchedulerSteps:
         self.stepped_batches = 0
         # That number and the `last_epoch` at each scheduler's latest call.
         self._latest = weakref.WeakKeyDictionary[LRScheduler, tuple[int, int]]()
+        self._calls = weakref.WeakKeyDictionary[LRScheduler, int]()
 
     def find(self) -> None:
         """Starts following the schedulers that exist by now."""
-        for scheduler in (s for optimizer in self._optimizers() for s in _registry.schedulers_of(optimizer)):
+        for scheduler in self._schedulers():
             follow(scheduler, self)
+
+    def _schedulers(self) -> list[LRScheduler]:
+        return [s for optimizer in self._optimizers() for s in _registry.schedulers_of(optimizer)]
+
+    def equalize(self) -> None:
+        """Advances schedulers that lack the call for a skipped batch. All workers must call this together."""
+        assert isinstance(self._strategy, Average)
+        called = [s for s in self._schedulers() if not isinstance(s, ReduceLROnPlateau)]
+        own = [self._calls.get(scheduler, 0) for scheduler in called]
+        found = self._strategy.peers.gather(own, "comparing schedules").values()
+        for scheduler, calls, *others in zip(called, own, *found, strict=False):
+            for _ in range(calls, max(others)):
+                self._calls[scheduler] = self._calls.get(scheduler, 0) + 1
+                _pace.advance(scheduler)
 
     def on_batch(self) -> None:
         """Called before the script gets a batch."""
@@ -92,6 +107,7 @@ class SchedulerSteps:
         last_pace, was_void = self._last
         if self.is_void or was_void and previous == self.stepped_batches:
             return None
+        self._calls[scheduler] = self._calls.get(scheduler, 0) + 1
         self._latest[scheduler] = self.stepped_batches, getattr(scheduler, "last_epoch", 0)
         if self.adapts and isinstance(scheduler, ReduceLROnPlateau) and not self._strategy.is_finished:
             metric, *args = args or [kwargs.pop("metrics")]  # type: ignore[assignment]

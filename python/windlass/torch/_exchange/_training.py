@@ -107,7 +107,7 @@ class Training(TrainingEvents):
     def end_prefetches(self) -> None:
         """Called before the script's next epoch, or the end of its training."""
         for prefetch in self.prefetches:
-            prefetch.end()
+            prefetch.pass_rest()
         self.prefetches = [prefetch for prefetch in self.prefetches if not prefetch.is_done]
 
     def on_load(self, names: list[str]) -> None:
