@@ -1,6 +1,6 @@
 //! Python bindings for the calls that exchange data among a run's workers.
 
-use numpy::{PyArray1, PyArrayMethods, PyReadonlyArray1, PyReadwriteArray1};
+use numpy::{PyArray1, PyArrayMethods, PyReadonlyArray1};
 use parking_lot::Mutex;
 use pyo3::prelude::*;
 use pyo3::pybacked::PyBackedStr;
@@ -8,18 +8,15 @@ use pyo3::types::PyBytes;
 use windlass_common::codec::Precision;
 use windlass_common::ids::{GroupId, WorkerId};
 use windlass_common::wire::{self, CallWork, OnFinished};
-use windlass_worker::client::{ClientError, Compressor, Gathered, InPlace, InPlaceReduce, Piece, Reduce};
+use windlass_worker::client::{ClientError, Compressor, Gathered, InPlace, InPlaceReduce, Reduce};
 
 use crate::client::Client;
+use crate::device::{Bucket, on_device};
 use crate::group::{Group, Residuals};
-use crate::lent::LentMut;
 use crate::statistics::Joined;
 
 /// Bytes by rank, with `None` for a worker that has none.
 pub(crate) type ByRank<'py> = Vec<Option<Bound<'py, PyBytes>>>;
-
-/// Gradients in one flat array, and their lengths.
-type Bucket<'py> = (PyReadwriteArray1<'py, f32>, Vec<usize>);
 
 #[pymethods]
 impl Client {
@@ -74,7 +71,8 @@ impl Client {
     }
 
     /// Begins a `reduce` of gradients of these lengths and types that overwrites them with their mean. Until `finish_reduce`,
-    /// only `send_gradients` may be called.
+    /// only `send_gradients` may be called. If a device encodes the gradients, `residual` will have their new one, if any.
+    #[expect(clippy::too_many_arguments, reason = "this is the Python signature")]
     fn begin_reduce(
         &self,
         py: Python<'_>,
@@ -83,9 +81,16 @@ impl Client {
         weight: f64,
         tag: &str,
         work: Option<(u32, f32, bool)>,
+        residual: Option<Py<PyAny>>,
     ) -> PyResult<()> {
         let work = work.map(|(examples, loss, is_step)| CallWork { examples, loss, is_step });
-        let input = InPlace { lengths, precisions: precisions_of(&dtypes), weight, work };
+        let input = InPlace {
+            lengths,
+            precisions: precisions_of(&dtypes),
+            weight,
+            work,
+            residual: on_device(residual),
+        };
         self.call(py, |joined| {
             joined.reduce = Some((InPlaceReduce::new(input, tag), work));
             Ok(())
@@ -94,7 +99,7 @@ impl Client {
 
     /// Exchanges the next gradients in the background. They must not be touched until `finish_reduce` has returned.
     fn send_gradients(&self, py: Python<'_>, buckets: Vec<Bucket<'_>>) -> PyResult<()> {
-        let pieces = lend(buckets)?;
+        let pieces = Bucket::lend(buckets)?;
         self.call_in_reduce(py, |Joined { reduce, client, .. }| {
             reduce.as_mut().ok_or(ClientError::Interrupted)?.0.send(client, pieces)
         })
@@ -107,7 +112,7 @@ impl Client {
         buckets: Vec<Bucket<'_>>,
         note: &[u8],
     ) -> PyResult<((ByRank<'py>, u8), bool)> {
-        let pieces = lend(buckets)?;
+        let pieces = Bucket::lend(buckets)?;
         let gathered = self.call_in_reduce(py, |joined| {
             let (reduce, work) = joined.reduce.take().ok_or(ClientError::Interrupted)?;
             joined.wait(&self.pace, work, |client| reduce.finish(client, pieces, note))
@@ -159,12 +164,4 @@ impl Client {
 
 fn precisions_of(dtypes: &[PyBackedStr]) -> Vec<Precision> {
     dtypes.iter().map(|name| Precision::of_dtype(name)).collect()
-}
-
-fn lend(buckets: Vec<Bucket<'_>>) -> PyResult<Vec<Piece>> {
-    let mut pieces = Vec::new();
-    for (flat, lengths) in buckets {
-        pieces.extend(LentMut::split(flat, &lengths)?.into_iter().map(|part| Box::new(part) as Piece));
-    }
-    Ok(pieces)
 }

@@ -7,14 +7,23 @@ use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 use windlass_common::ids::WorkerId;
 use windlass_common::kernels::elementwise::{ElementType, Reduction};
-use windlass_worker::client::{BlockingGroup, ClientError, Compressor, Reduce, Tensors};
+use windlass_worker::client::{BlockingGroup, ClientError, Compressor, InPlace, Tensors};
 
+use crate::device::{Bucket, carried, on_device};
 use crate::errors::exception;
 
 /// The codec state of one set of gradients.
 #[pyclass(frozen)]
 #[derive(Debug)]
 pub(crate) struct Residuals(pub(crate) Mutex<Compressor>);
+
+#[pymethods]
+impl Residuals {
+    /// What a device has to add to the next gradients that it encodes, which have these lengths.
+    fn carried(&self, py: Python<'_>, lengths: Vec<usize>) -> Option<Py<PyAny>> {
+        carried(py, py.detach(|| self.0.lock().carried_residual(&lengths)))
+    }
+}
 
 /// A group of workers. Its calls block without handling signals, so they belong on a background thread.
 #[pyclass(frozen)]
@@ -84,26 +93,21 @@ impl Group {
         Ok(gathered.contributions.iter().map(|(_, bytes)| PyBytes::new(py, bytes)).collect())
     }
 
-    /// Writes the mean of the members' concatenated gradients to `out`. The run's codecs apply.
+    /// Overwrites gradients with their mean. The run's codecs apply. `residual` is as for `Client.begin_reduce`.
     fn average(
         &self,
         py: Python<'_>,
-        gradients: Vec<PyReadonlyArray1<'_, f32>>,
-        mut out: PyReadwriteArray1<'_, f32>,
+        bucket: Bucket<'_>,
         residuals: &Residuals,
+        residual: Option<Py<PyAny>>,
         tag: &str,
     ) -> PyResult<()> {
-        let pieces = gradients.iter().map(|piece| piece.as_slice()).collect::<Result<Vec<_>, _>>()?;
-        let input = Reduce {
-            pieces: &pieces,
-            precisions: &[],
-            weight: 1.0,
-            note: &[],
-            is_gradient: true,
-            work: None,
-        };
-        let out = out.as_slice_mut()?;
-        self.call(py, |group| group.reduce(input, out, &mut residuals.0.lock(), tag).map(drop))
+        let (lengths, residual) = (bucket.lengths().to_vec(), on_device(residual));
+        let input = (
+            InPlace { lengths, precisions: Vec::new(), weight: 1.0, work: None, residual },
+            Bucket::lend(vec![bucket])?,
+        );
+        self.call(py, |group| group.reduce_in_place(input, &mut residuals.0.lock(), tag).map(drop))
     }
 }
 

@@ -4,6 +4,7 @@
 
 mod client;
 mod collectives;
+mod device;
 mod embedding;
 mod errors;
 mod federated;
@@ -32,9 +33,11 @@ mod _windlass {
     use crate::{
         checksum,
         client::Client,
+        device::DeviceVariables,
         embedding::{LocalTable, ServerTables, sum_duplicates},
         errors::{Refused, RolledBack, RunEnded, StudyComplete, WindlassError},
         group::{Group, Residuals},
+        lent::Arena,
         look_ahead::LookAhead,
         partition::partition_examples,
     };

@@ -194,7 +194,7 @@ impl Client {
     }
 }
 
-fn step(next: Next) -> Option<u64> {
+pub(crate) fn step(next: Next) -> Option<u64> {
     match next {
         Next::Step(step) => Some(step.0),
         Next::Finished => None,

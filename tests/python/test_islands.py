@@ -148,3 +148,70 @@ def test_a_site_trains_and_validates_with_several_gpus(workspace, study):
     expected[1].num_batches_tracked.zero_()
     assert_close(load_file(study.path / "model.safetensors"), expected)
     assert workspace.summary("study")["test_loss"] == loss_of(expected)
+
+
+# The first layer's gradient comes last. Its hook waits until the leader has sent a later layer's bucket.
+OVERLAPPING = """
+import copy, os, sys, time, torch, torch.distributed as dist, windlass.torch
+from torch import nn
+from torch.distributed.fsdp import fully_shard
+from windlass._strategies import Average
+from windlass.torch import _buckets
+
+device, wrapping, overlaps = sys.argv[1], sys.argv[2], sys.argv[3] == "True"
+_buckets.DEVICE_BYTES = 1 << 18
+if device == "cuda":
+    torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+dist.init_process_group("nccl" if device == "cuda" else "gloo")
+torch.manual_seed(0)
+reference = nn.Sequential(*(nn.Linear(400, 400) for _ in range(4)))
+model = copy.deepcopy(reference).to(device)
+if wrapping == "fsdp":
+    mesh = dist.init_device_mesh(device, (2,))
+    wrapped = [fully_shard(module, mesh=mesh) for module in (*model, model)][-1]
+else:
+    wrapped = nn.parallel.DistributedDataParallel(model, bucket_cap_mb=0.1)
+steps = torch.randn(5, 2, 2, 3, 400)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+for batches in steps:
+    gradients = torch.autograd.grad(reference(batches).square().mean(), reference.parameters())
+    for parameter, gradient in zip(reference.parameters(), gradients):
+        parameter.data -= 0.1 * gradient
+windlass.torch.join(wrapped, optimizer)
+sent, send = [], Average.send_in_place
+Average.send_in_place = lambda *arguments: (sent.append(step), send(*arguments))
+
+def wait(_):
+    deadline = time.monotonic() + 20
+    while overlaps and step > 1 and dist.get_rank() == 0 and step not in sent:
+        assert time.monotonic() < deadline, "nothing was sent during the backward pass"
+        time.sleep(0.001)
+
+def watch(module, inputs, output):
+    output.register_hook(wait)
+
+model[0].register_forward_hook(watch)
+for step, batches in enumerate(steps):
+    wrapped(batches[windlass.rank(), dist.get_rank()].to(device)).square().mean().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+windlass.torch.finish(wrapped)
+assert overlaps or not sent
+for found, expected in zip(model.parameters(), reference.parameters()):
+    torch.testing.assert_close((found.full_tensor() if wrapping == "fsdp" else found).cpu(), expected)
+"""
+
+
+@pytest.mark.parametrize(
+    ("device", "wrapping", "flags"),
+    [
+        ("cpu", "ddp", ""),
+        ("cuda", "ddp", ""),
+        ("cuda", "fsdp", ""),
+        pytest.param("cpu", "fsdp", "", marks=pytest.mark.slow),
+        pytest.param("cuda", "ddp", "--no-overlap", marks=pytest.mark.slow),
+    ],
+)
+def test_sync_exchanges_gradients_during_the_backward_pass(workspace, device, wrapping, flags):
+    workspace.write(OVERLAPPING)
+    train(workspace, flags, "script.py", device, wrapping, str(not flags))

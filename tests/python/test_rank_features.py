@@ -172,7 +172,7 @@ def test_transfers_stay_within_their_budgets(workspace):
     ("flags", "blocking", "expected"),
     [
         ("--mode diloco --sync-every 10", "0", [0, 0, 0, 0]),
-        ("--push-codec int8", "0", [1, 1, 2, 0]),
+        ("--push-codec int8", "0", [0.27, 1, 2, 0]),
         ("", "1", [1, 1, 5, 4]),
     ],
 )
@@ -191,6 +191,37 @@ Download.is_done = lambda download: next(answers, True) and is_done(download)
 """
     train(workspace, f"{lag}{MEASURING}record(losses=losses)", "cuda")
     assert reported_losses(workspace, 0) == pytest.approx([None, *ranks.records(workspace)[0]["losses"][:-1]])
+
+
+LARGE_BUCKETS = """
+class Model(nn.Module):
+    def __init__(self, sizes):
+        super().__init__()
+        self.parts = nn.ParameterList(map(torch.zeros, sizes))
+
+    def forward(self, factors):
+        return sum((part * factor).sum() for part, factor in zip(self.parts, factors))
+
+digests = {}
+for device in "cpu", "cuda":
+    torch.manual_seed(rank)
+    model = DDP(Model([400_001, 3, 300_000]).to(device), bucket_cap_mb=1)
+    for _ in range(3):
+        model([torch.randn(parameter.shape).to(device) for parameter in model.parameters()]).backward()
+    gradients = torch.cat([parameter.grad for parameter in model.parameters()]).cpu()
+    digests[device] = [gradients.std().item(), gradients.view(torch.int32).sum().item()]
+record(**digests)
+"""
+
+
+@gpu
+@pytest.mark.parametrize("flags", ["", "--push-codec int8 --pull-codec int8"])
+def test_large_buckets_on_a_gpu_get_the_means_of_the_cpu(workspace, flags):
+    train(workspace, LARGE_BUCKETS, "cuda", flags)
+    first, second = ranks.records(workspace)
+    assert first == second and first["cuda"] == first["cpu"]
+    # Each gradient is the sum of three means of two standard normal values.
+    assert first["cuda"][0] == pytest.approx(1.5**0.5, rel=0.01)
 
 
 def reported_losses(workspace, rank):

@@ -10,10 +10,10 @@ pytestmark = gpus.marks
 COUNTING = """
 import json, os, fakegpu, torch, windlass.torch
 from torch import nn
-from windlass.torch._transfer import Download
+from windlass.torch._transfer import QueuedWork
 
 # The worst case: no copy is complete until the host waits for it.
-Download.is_done = lambda _: False
+QueuedWork.is_done = lambda _: False
 
 def convolution(inputs, outputs, size, stride=1):
     layer = nn.Conv2d(inputs, outputs, size, stride, size // 2, bias=False)
@@ -127,8 +127,12 @@ from windlass._session import session
 from windlass._state._layout import FlatLayout
 from windlass._state._packer import Correction, Packer
 from windlass.torch import _buckets
-from windlass.torch._model._packer import DevicePacker
+from windlass.torch._model._device_packer import TorchDevicePacker
 from windlass.torch._model._replica import TorchReplica
+
+class Plain:
+    def __init__(self, client): self.arena = client.arena
+    def parameter_codecs(self): return [("f32", "f32")] * 9
 
 _buckets.DEVICE_BYTES = 4096
 windlass.torch.join(joined := nn.Linear(1, 1), torch.optim.SGD(joined.parameters()))
@@ -139,7 +143,8 @@ model = nn.ParameterList(tensors).cuda()
 replica = TorchReplica([model], [])
 layout = FlatLayout(replica.outline().values())
 indices = {name: index for index, name in enumerate(replica.outline()) if index != 3}
-device, host = DevicePacker(replica, layout, indices), Packer(replica, layout, indices)
+client = session.current.client
+device, host = TorchDevicePacker(replica, layout, indices, Plain(client)), Packer(replica, layout, indices)
 looks, updates = [session.current.client.look_ahead() for _ in "ab"], np.zeros((2, layout.size), np.float32)
 trend = [torch.randn_like(p) for p in model]
 for step in range(40):
@@ -149,6 +154,7 @@ for step in range(40):
         device.forget_base()
     if step in (11, 13):
         model.to("cpu" if step == 11 else "cuda")
+        device = device.regrouped()
     if step == 20:
         [look.forget_step() for look in looks]
     for parameter, direction in zip(model, trend):
@@ -208,9 +214,10 @@ def test_resnet_18_stays_within_its_budget(workspace, flags, waits, models):
         ("", "float32", 4, 1.06),
         ("", "bfloat16", 4, 1.1),
         ("--mode async", "float32", 4, 1.06),
-        # The update and the pull cross as float32.
-        ("--mode async", "bfloat16", 4, 2.1),
-        ("--mode diloco --sync-every 2", "float32", 2, 1.06),
+        ("--mode async", "bfloat16", 4, 1.1),
+        ("--mode async --in-flight 2", "float32", 4, 1.06),
+        # Its default codec is int8.
+        ("--mode diloco --sync-every 2", "float32", 2, 0.3),
         ("--mode fedavg --sync-every 2", "float32", 2, 1.06),
     ],
 )
@@ -218,7 +225,7 @@ def test_an_exchange_of_many_tensors_takes_few_copies_and_waits(workspace, flags
     train(workspace, MANY, f"--workers 2 --checkpoint-every never {flags}", dtype, count=2)
     print(used := {name: count / exchanges for name, count in workspace.json("used.json").items()})
     assert used["d2h"] <= 6 and used["h2d"] <= 3 and used["syncs"] <= 5
-    assert 1 <= used["d2h_bytes"] <= models and 1 <= used["h2d_bytes"] <= models
+    assert all(0.9 * models <= used[name] <= models for name in ("d2h_bytes", "h2d_bytes"))
 
 
 def test_the_device_computes_the_update_that_rust_does(workspace):

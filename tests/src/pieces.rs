@@ -13,6 +13,12 @@ struct LentTensor {
     lender: Sender<(usize, Vec<f32>)>,
 }
 
+impl AsRef<[f32]> for LentTensor {
+    fn as_ref(&self) -> &[f32] {
+        &self.elements
+    }
+}
+
 impl AsMut<[f32]> for LentTensor {
     fn as_mut(&mut self) -> &mut [f32] {
         &mut self.elements
@@ -44,7 +50,7 @@ impl ReturnedTensors {
 pub fn lend(tensors: &[&[f32]]) -> (Vec<Piece>, ReturnedTensors) {
     let (lender, returned) = mpsc::channel();
     let piece = |(index, tensor): (usize, &&[f32])| -> Piece {
-        Box::new(LentTensor { index, elements: tensor.to_vec(), lender: lender.clone() })
+        Piece::Floats(Box::new(LentTensor { index, elements: tensor.to_vec(), lender: lender.clone() }))
     };
     (tensors.iter().enumerate().map(piece).collect(), ReturnedTensors(returned))
 }

@@ -394,7 +394,7 @@ async fn receive_snapshot(
     loop {
         match replies.next().await? {
             Body::Parameters(values) => {
-                replies.receive(&values, destinations, true).await?;
+                replies.receive(&values, (destinations, &mut []), true).await?;
                 return Ok(Ok(values));
             }
             Body::NoSnapshot { next } => return Ok(Err(next)),

@@ -53,6 +53,7 @@ mod kind;
 pub mod patch;
 mod payload;
 pub mod plain;
+mod planes;
 mod precision;
 mod rice;
 mod select;
@@ -70,6 +71,7 @@ pub use error::CodecError;
 pub use kind::{Codec, ParseCodecError, Rounding, TopKFraction};
 pub use patch::Patch;
 pub use payload::FixedWidthLayout;
+pub use planes::Planes;
 pub use precision::Precision;
 pub use select::{TopKSelection, select};
 

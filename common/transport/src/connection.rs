@@ -144,6 +144,11 @@ impl Connection {
         }
     }
 
+    /// Whether the connection has shared memory.
+    pub fn has_shared_memory(&self) -> bool {
+        self.window.get().is_some()
+    }
+
     pub(crate) async fn open_lanes(&self, dialer: &LaneDialer) {
         if self.window.get().is_none() {
             let count = dialer.policy.lanes(self.is_local, self.stats().round_trip_min);
@@ -264,7 +269,10 @@ impl Connection {
             &self.lanes,
         );
         let receive = OrderedStream::new(receive, self.is_local, &self.window, &self.lanes);
-        (sender, FrameReceiver::new(receive, Arc::clone(&self.counters), Arc::clone(&self.link)))
+        (
+            sender,
+            FrameReceiver::new(receive, Arc::clone(&self.counters), Arc::clone(&self.link), &self.window),
+        )
     }
 
     /// Whether the connection has ended.

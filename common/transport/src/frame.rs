@@ -6,10 +6,11 @@
 //! ```text
 //! bytes 0..4    magic "WNDL"
 //! bytes 4..6    framing version, 2
-//! bytes 6..8    what the payload omits: 0 nothing, 1 long runs of zeros, 2 bytes that the receiver has
+//! bytes 6..8    what the payload omits: 0 nothing, 1 long runs of zeros, 2 bytes that the receiver has,
+//!               3 all, which is in the frame's sources, 4 all, which is in the request's targets
 //! bytes 8..12   length of the header in bytes
-//! bytes 12..16  reserved, 0
-//! then          the header, then the payload
+//! bytes 12..16  number of ranges of shared memory that the frame lends
+//! then          the header, then the ranges, then the payload
 //! ```
 //!
 //! QUIC already protects every byte with an authenticated cipher, so frames have no checksum.

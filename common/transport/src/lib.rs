@@ -74,3 +74,4 @@ pub use meter::ConnectionStats;
 pub use pool::{Pool, PooledFloats, bytes_of};
 pub use priority::Priority;
 pub use role::{Role, RoleError};
+pub use shared_memory::{Arena, ArenaRange, Loan, Target};

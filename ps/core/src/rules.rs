@@ -159,8 +159,12 @@ impl ApplyRule {
     /// Whether a push in this codec is decoded block by block during the update. This requires that the push
     /// is applied on arrival, and that each of its elements is read only once.
     pub fn decodes_during_update(self, codec: Codec) -> bool {
-        let needs_values_once = matches!(self, Self::Immediate { compensation: None, .. });
-        needs_values_once && codec.is_narrow()
+        self.applies_on_arrival() && codec.is_narrow()
+    }
+
+    /// Whether a push is applied as it is, on arrival.
+    pub fn applies_on_arrival(self) -> bool {
+        matches!(self, Self::Immediate { compensation: None, .. })
     }
 
     /// Whether the update also encodes the new parameters in this pull codec. Retained versions never change

@@ -435,7 +435,8 @@ impl ParameterStore {
     }
 
     /// Like [`apply`](Self::apply), but running statistics become a mix of their current values and those in
-    /// `statistics`, if there are any. These are the same pushes, with their weights in that mix.
+    /// `statistics`, if there are any. These are the same pushes, with their weights in that mix. A push that
+    /// is decoded on demand needs no values there.
     ///
     /// # Panics
     /// As [`apply`](Self::apply).
@@ -472,7 +473,13 @@ impl ParameterStore {
             };
             if rule == Some(UpdateRule::Change) && !statistics.is_empty() {
                 current.into_iter().for_each(|current| next.copy_from_slice(current));
-                mix_statistics(next, statistics, from);
+                if let StepGradient::Encoded(source) = pushes {
+                    let values = &mut vec![0.0; len];
+                    source.write(from..from + len, values);
+                    mix_statistics(next, &[ScaledContribution { values, ..statistics[0] }], 0);
+                } else {
+                    mix_statistics(next, statistics, from);
+                }
                 encode_target.into_iter().for_each(|mut encoder| encoder.write_all(next));
             } else if rule == Some(UpdateRule::Change) {
                 // This rule does not use the slice's optimizer state, which is left unchanged.

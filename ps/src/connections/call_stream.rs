@@ -18,6 +18,7 @@ use windlass_ps_core::store::SharedSlice;
 use windlass_ps_core::{LentElements, SessionId};
 use windlass_transport::{Connection, FrameError, FrameReceiver, FrameSender, Role, bytes_of};
 
+use super::chunk_targets::ChunkTargets;
 use super::push_payload::read_elements;
 use crate::connections::error::SessionError;
 use crate::connections::meter::Meters;
@@ -51,8 +52,10 @@ pub(crate) async fn serve(
     let (replies, outgoing) = mpsc::channel(QUEUED_REPLIES_MAX);
     let peer = connection.peer();
     shard.handle.attach(session, replies.clone(), connection);
-    let writing = write_replies((envelope, shard.handle.push_reader.shape.shard), sender, outgoing);
-    let mut reader = CallReader { session, peer, is_study, receiver, shard, shards, meters };
+    let targets = ChunkTargets::default();
+    let writing =
+        write_replies((envelope, shard.handle.push_reader.shape.shard), sender, outgoing, targets.clone());
+    let mut reader = CallReader { session, peer, is_study, receiver, targets, shard, shards, meters };
     let result = read_while_writing(reader.run(), writing).await;
     if let Err(SessionError::Rejected(reason)) = &result {
         let _ = replies.try_send(Reply::Rejected { sequence: None, reason: reason.clone() }.into());
@@ -69,6 +72,7 @@ struct CallReader {
     /// Whether the run is a study, which restricts the messages that sites may send.
     is_study: bool,
     receiver: FrameReceiver,
+    targets: ChunkTargets,
     shard: ShardRoute,
     /// The number of shards in the run.
     shards: u32,
@@ -106,9 +110,9 @@ impl CallReader {
                 (self.receiver.payload_bytes_read(), header.body.row_bytes() as u64);
             let kind = match header.body {
                 Body::Chunk(chunk) => {
-                    chunk
-                        .check(from.worker, self.shard.handle.push_reader.shape.codecs)
-                        .map_err(invalid_call)?;
+                    let codecs = self.shard.handle.push_reader.shape.codecs;
+                    chunk.check(from.worker, codecs).map_err(invalid_call)?;
+                    self.targets.add(&chunk, codecs, &mut self.receiver);
                     let payload = self.read_chunk(&chunk).await?;
                     ScriptRequestKind::Chunk(chunk, payload)
                 }
@@ -211,6 +215,7 @@ pub(super) async fn write_replies(
     (envelope, shard): (Envelope, ShardId),
     mut sender: FrameSender,
     mut outgoing: mpsc::Receiver<PendingReply>,
+    targets: ChunkTargets,
 ) {
     let mut header = AlignedVec::new();
     while let Some(PendingReply { reply, .. }) = outgoing.recv().await {
@@ -220,7 +225,12 @@ pub(super) async fn write_replies(
             tracing::debug!(%error, "a session's stream has ended");
             return;
         }
-        let Some((body, payload)) = encode_reply(reply) else { continue };
+        let Some((body, mut payload)) = encode_reply(reply) else { continue };
+        if let (Body::ChunkResult(result), Payload::Whole(parts)) = (&body, &payload)
+            && parts.first().is_some_and(|mean| targets.write(result, mean))
+        {
+            payload = Payload::InTarget(result.mean_bytes as usize);
+        }
         sender.set_metered(matches!(body, Body::ChunkResult(_) | Body::Rows { .. }));
         if let Err(error) = envelope.header(body).encode(&mut header) {
             tracing::error!(%error, "could not encode a response");
@@ -228,6 +238,7 @@ pub(super) async fn write_replies(
         }
         let sent = match payload {
             Payload::Whole(parts) => sender.send(&header, parts).await,
+            Payload::InTarget(bytes) => sender.send_in_targets(&header, bytes).await,
             Payload::Parameters(slices, state) => send_parameters(&mut sender, &header, slices, state).await,
         };
         if let Err(error) = sent {
@@ -241,6 +252,8 @@ pub(super) async fn write_replies(
 /// The payload of a reply.
 enum Payload {
     Whole(Vec<Bytes>),
+    /// This many bytes that have been written to the worker's memory.
+    InTarget(usize),
     /// Slices with their codecs, and a part of the script's state.
     Parameters(Vec<(SharedSlice, Codec)>, Blob),
 }

@@ -7,9 +7,11 @@
 
 pub(crate) mod accept;
 pub(crate) mod call_stream;
+mod chunk_targets;
 mod constants;
 pub(crate) mod error;
 pub(crate) mod flow_control;
+mod lent_push;
 pub(crate) mod meter;
 pub(crate) mod node_sums;
 pub(crate) mod permissions;

@@ -20,6 +20,7 @@ use windlass_ps_core::node_sums::{Effect, Event, NodeSums, WorkerChunk};
 use windlass_transport::{Connection, Endpoint, FrameReceiver, FrameSender, Priority, Role};
 
 use super::call_stream::{self, HEADER_BYTES_MAX, QUEUED_REPLIES_MAX, invalid_call, read_blob};
+use super::chunk_targets::ChunkTargets;
 use super::error::SessionError;
 use super::meter::Meters;
 use super::permissions::forbidden;
@@ -102,8 +103,10 @@ impl SumTasks {
             (self.get_or_spawn_task(key, address)?, mpsc::channel(QUEUED_REPLIES_MAX));
         // A task does not end while a stream has its sender, so sending cannot fail.
         let _ = task.send(SumTaskInput::Opened(session, replies)).await;
-        let writing = call_stream::write_replies((from, shard), sender, outgoing);
-        let result = read_while_writing(read_summands(session, from, receiver, &task), writing).await;
+        let targets = ChunkTargets::default();
+        let writing = call_stream::write_replies((from, shard), sender, outgoing, targets.clone());
+        let result =
+            read_while_writing(read_summands(session, from, (receiver, targets), &task), writing).await;
         let _ = task.send(SumTaskInput::Closed(session)).await;
         result
     }
@@ -266,7 +269,7 @@ impl SumTasks {
 async fn read_summands(
     session: SessionId,
     Envelope { worker, incarnation, .. }: Envelope,
-    mut receiver: FrameReceiver,
+    (mut receiver, targets): (FrameReceiver, ChunkTargets),
     task: &mpsc::Sender<SumTaskInput>,
 ) -> Result<(), SessionError> {
     let mut buffer = AlignedVec::new();
@@ -277,6 +280,7 @@ async fn read_summands(
                 other => return Err(SessionError::Rejected(forbidden(Role::Worker(worker), &other))),
             };
         chunk.check(worker, Codecs::default()).map_err(invalid_call)?;
+        targets.add(&chunk, Codecs::default(), &mut receiver);
         let payload = read_blob(&mut receiver, chunk.payload_bytes()).await?;
         let summand = WorkerChunk { session, worker, incarnation, members, chunk, payload };
         let _ = task.send(SumTaskInput::Event(Event::WorkerChunk(Box::new(summand)))).await;

@@ -10,6 +10,8 @@ use windlass_common::wire::{Codec, Push};
 use windlass_ps_core::store::{GradientSource, LazyGradient, PushedGradient, ShardShape};
 use windlass_transport::{FrameError, FrameReceiver, Pool, PooledFloats, bytes_of};
 
+use super::lent_push::LentPush;
+
 /// A gradient, shared by the shard and the replication stream to its standby.
 #[derive(Clone, Debug)]
 pub(crate) enum Gradient {
@@ -19,6 +21,8 @@ pub(crate) enum Gradient {
         encoded: Option<Bytes>,
     },
     Undecoded(Arc<EncodedGradient>),
+    /// A gradient in its worker's memory, with the buffer that it is decoded into if a caller needs all elements at once.
+    Lent(Arc<(LentPush, OnceLock<Vec<f32>>)>),
     /// An update of `count` elements that stays with its site until secure aggregation asks for it.
     Withheld {
         count: usize,
@@ -72,6 +76,11 @@ impl PushedGradient for Gradient {
         match self {
             Self::Floats { floats, .. } => floats,
             Self::Withheld { .. } => &[],
+            Self::Lent(lent) => lent.1.get_or_init(|| {
+                let mut floats = vec![0.0; lent.0.element_count()];
+                lent.0.decode(&mut floats);
+                floats
+            }),
             Self::Undecoded(gradient) => gradient.floats.get_or_init(|| {
                 let mut floats = gradient.pool.take(gradient.encoded.element_count());
                 gradient.encoded.decode(&mut floats);
@@ -84,6 +93,7 @@ impl PushedGradient for Gradient {
         match self {
             Self::Floats { floats, .. } => floats.len(),
             Self::Withheld { count, .. } => *count,
+            Self::Lent(lent) => lent.0.element_count(),
             Self::Undecoded(gradient) => gradient.encoded.element_count(),
         }
     }
@@ -95,6 +105,7 @@ impl PushedGradient for Gradient {
     fn source(&self) -> Option<&dyn GradientSource> {
         match self {
             Self::Floats { .. } | Self::Withheld { .. } => None,
+            Self::Lent(lent) => Some(&lent.0),
             Self::Undecoded(gradient) => Some(&gradient.encoded),
         }
     }
@@ -115,6 +126,7 @@ impl Gradient {
         match self {
             Self::Floats { floats, encoded } => encoded.unwrap_or_else(|| bytes_of(floats)),
             Self::Withheld { .. } => Bytes::new(),
+            Self::Lent(_) => unreachable!("a shard with a standby copies its pushes"),
             Self::Undecoded(gradient) => Bytes::from_owner(GradientBytesOwner(gradient)),
         }
     }
@@ -180,6 +192,8 @@ pub(crate) struct PushReader {
     pub(crate) retains_payload: bool,
     /// Whether the shard decodes gradients while it applies them.
     pub(crate) decodes_lazily: bool,
+    /// Whether the shard is done with a push by the time that it answers it, and reads each element only once.
+    pub(crate) borrows: bool,
 }
 
 impl PushReader {
@@ -221,6 +235,10 @@ impl PushReader {
         push: &mut Push,
         sent: SentPart,
     ) -> Result<Result<Gradient, CodecError>, FrameError> {
+        if self.borrows && receiver.is_lent() && LentPush::suits(push) {
+            let lent = LentPush::borrow(receiver, &self.shape, push, sent.slices).await?;
+            return Ok(Ok(Gradient::Lent(Arc::new((lent, OnceLock::new())))));
+        }
         let values =
             usize::try_from(self.shape.parameter_count()).expect("a shard's parameters fit in memory");
         let in_order = push.parts[..sent.slices] == self.shape.parts;
@@ -277,6 +295,7 @@ mod tests {
         let parts = parts.map(|(i, &len)| PayloadSlice::new(i as u32, len as u64)).collect();
         let codecs = Codecs { push: codec, pull: Codec::F32 };
         PushReader {
+            borrows: false,
             shape: Arc::new(ShardShape { shard: ShardId(0), parts, codecs }),
             retains_payload,
             decodes_lazily,

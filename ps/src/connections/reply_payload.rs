@@ -1,5 +1,6 @@
 //! Encodes a shard's replies as frames.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,13 +11,18 @@ use windlass_common::wire::{Body, Codec, PullReply};
 use windlass_ps_core::residuals::Residual;
 use windlass_ps_core::shard::Reply;
 use windlass_ps_core::store::{EncodedBytes, PulledSlice, SliceEncoding, WireSlice};
-use windlass_transport::{GAP_BYTES_MIN, SparsePayload, bytes_of};
+use windlass_transport::{GAP_BYTES_MIN, SparsePayload, Target, bytes_of};
+
+/// After copying a slice of this size, a stream lets the others of its thread run.
+const YIELD_BYTES_MIN: usize = 1 << 20;
 
 /// The payload of a shard's reply.
 pub(crate) enum ReplyPayload {
     Whole(Vec<Bytes>),
     /// The parameters, omitting the ranges that the worker already has.
     Changes(SparsePayload),
+    /// This many bytes of parameters that have been written to the worker's memory.
+    InTargets(usize),
 }
 
 impl ReplyPayload {
@@ -24,8 +30,28 @@ impl ReplyPayload {
         let chunks = match self {
             Self::Whole(chunks) => chunks,
             Self::Changes(payload) => payload.chunks(),
+            Self::InTargets(bytes) => return *bytes as u64,
         };
         chunks.iter().map(|chunk| chunk.len() as u64).sum()
+    }
+
+    /// Writes parameters to the worker's memory, if it has lent a target for each of their slices.
+    pub(crate) async fn into_targets(self, body: &Body, targets: &BTreeMap<u32, Target>) -> Self {
+        let (Body::Parameters(reply), Self::Whole(slices)) = (body, &self) else { return self };
+        let fitting = reply.parts.iter().zip(slices).map(|(part, bytes)| {
+            targets.get(&part.slice).filter(|target| target.fits(bytes)).zip(Some(bytes))
+        });
+        let writes = fitting.collect::<Option<Vec<_>>>();
+        let Some(writes) = writes.filter(|writes| !writes.is_empty() && writes.len() == slices.len()) else {
+            return self;
+        };
+        for (target, bytes) in writes {
+            target.write(bytes);
+            if bytes.len() >= YIELD_BYTES_MIN {
+                tokio::task::yield_now().await;
+            }
+        }
+        Self::InTargets(self.sent_bytes() as usize)
     }
 }
 

@@ -1,9 +1,10 @@
 //! Serves the push and pull stream between a worker or observer and one shard.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytemuck::cast_slice_mut;
+use bytemuck::{cast_slice, cast_slice_mut};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rkyv::util::AlignedVec;
@@ -12,7 +13,8 @@ use windlass_common::ids::{Sequence, WorkerId};
 use windlass_common::wire::{Body, Codec, Envelope, Header, Push, Reject};
 use windlass_ps_core::SessionId;
 use windlass_ps_core::shard::{Event, Reply, Request, ResidualsMessage, ResidualsPart};
-use windlass_transport::{Connection, FrameError, FrameReceiver, FrameSender, Pool, Role};
+use windlass_ps_core::store::PushedGradient;
+use windlass_transport::{Connection, FrameError, FrameReceiver, FrameSender, Pool, Role, Target};
 
 use crate::connections::constants::StreamConstants;
 use crate::connections::error::SessionError;
@@ -82,8 +84,15 @@ pub(crate) async fn serve(
     result
 }
 
-/// The arrival time and codec of the worker's latest pull.
-type LatestPull = Arc<Mutex<Option<(Instant, Codec)>>>;
+/// The worker's latest pull.
+type LatestPull = Arc<Mutex<Option<PullRequest>>>;
+
+struct PullRequest {
+    arrived_at: Instant,
+    codec: Codec,
+    /// The worker's memory for some of the slices, by their ids.
+    targets: BTreeMap<u32, Target>,
+}
 
 /// The constants of a stream, once its worker has declared any.
 type SharedConstants = Arc<Mutex<Option<StreamConstants>>>;
@@ -176,7 +185,10 @@ impl RequestReader {
         let request =
             Request { session: self.session, run, lineage, worker, membership, incarnation, push, pull };
         if let Some(pull) = &request.pull {
-            *self.latest_pull.lock() = Some((Instant::now(), pull.codec));
+            let lent = self.shard.handle.push_reader.shape.parts.iter().zip(self.receiver.take_targets());
+            let targets = lent.filter_map(|(part, target)| Some((part.slice, target?))).collect();
+            *self.latest_pull.lock() =
+                Some(PullRequest { arrived_at: Instant::now(), codec: pull.codec, targets });
         }
         let bytes = self.receiver.payload_bytes_read() - read_before + row_bytes;
         self.shard.submit((worker, stamp), Event::Request(request), bytes).await;
@@ -253,15 +265,18 @@ impl RequestReader {
             self.reject(Some(push.sequence), reason).await;
             return Ok(None);
         }
-        match self.shard.handle.push_reader.read_part(&mut self.receiver, &self.pool, &mut push, sent).await?
-        {
-            Ok(gradient) => Ok(Some((push, gradient))),
-            Err(error) => {
-                let reason = Reject::Undecodable { reason: error.to_string() };
-                self.reject(Some(push.sequence), reason).await;
-                Ok(None)
-            }
-        }
+        let read =
+            self.shard.handle.push_reader.read_part(&mut self.receiver, &self.pool, &mut push, sent).await?;
+        let is_finite = |gradient: &Gradient| Codec::F32.are_finite([&[], cast_slice(gradient.floats())]);
+        let reason = match read {
+            Ok(gradient @ Gradient::Lent(_)) => return Ok(Some((push, gradient))),
+            // A worker lends only what it has found to be finite, but may have written to it since.
+            Ok(copy) if !self.receiver.is_lent() || is_finite(&copy) => return Ok(Some((push, copy))),
+            Ok(_) => "it is not finite in the worker's shared memory".to_owned(),
+            Err(error) => error.to_string(),
+        };
+        self.reject(Some(push.sequence), Reject::Undecodable { reason }).await;
+        Ok(None)
     }
 
     async fn reject(&self, sequence: Option<Sequence>, reason: Reject) {
@@ -285,13 +300,20 @@ async fn write_replies(
             }
             mut reply => {
                 // Observers never set `latest_pull`, so they receive lossless f32 parameters.
-                let (held, codec) = latest_pull
-                    .lock()
-                    .map_or((Duration::ZERO, Codec::F32), |(at, codec)| (at.elapsed(), codec));
+                let (mut held, mut codec, mut targets) = (Duration::ZERO, Codec::F32, BTreeMap::new());
+                if let Some(pull) = &mut *latest_pull.lock() {
+                    (held, codec) = (pull.arrived_at.elapsed(), pull.codec);
+                    if let Reply::Parameters { .. } | Reply::Finished { .. } = reply {
+                        targets = std::mem::take(&mut pull.targets);
+                    }
+                }
                 if let Some(constants) = &mut *constants.lock() {
                     constants.narrow(&mut reply, codec);
                 }
-                vec![reply_payload::encode(reply, codec, tail_released.is_none(), held)]
+                let may_have_gaps = tail_released.is_none() && targets.is_empty();
+                let (body, payload) = reply_payload::encode(reply, codec, may_have_gaps, held);
+                let payload = payload.into_targets(&body, &targets).await;
+                vec![(body, payload)]
             }
         };
         for (body, payload) in frames {
@@ -304,6 +326,11 @@ async fn write_replies(
             }
             let sent = match (payload, tail_released.take()) {
                 (ReplyPayload::Changes(payload), _) => sender.send_changes(&header, payload).await,
+                (ReplyPayload::InTargets(bytes), None) => sender.send_in_targets(&header, bytes).await,
+                (ReplyPayload::InTargets(bytes), Some(released)) => match released.await {
+                    Ok(()) => sender.send_in_targets(&header, bytes).await,
+                    Err(_) => Err(FrameError::Interrupted),
+                },
                 (ReplyPayload::Whole(payload), None) => sender.send(&header, payload).await,
                 (ReplyPayload::Whole(payload), Some(tail_released)) => {
                     send_withholding_tail(&mut sender, &header, payload, tail_released).await

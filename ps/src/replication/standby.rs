@@ -61,7 +61,11 @@ impl StandbyHandle {
             Arc::new(Mutex::new(StandbyState { standby: Some(standby), current_stream: 0, profiler }));
         // Payloads are retained because, if this standby is promoted, its own standby will need them.
         let decodes_lazily = shape.is_decoded_during_update(mode_rules(&plan).0);
-        Ok(Self { plan, state, push_reader: PushReader { shape, retains_payload: true, decodes_lazily } })
+        Ok(Self {
+            plan,
+            state,
+            push_reader: PushReader { shape, retains_payload: true, decodes_lazily, borrows: false },
+        })
     }
 
     /// Stops applying entries and returns the standby.

@@ -244,8 +244,10 @@ pub(crate) fn spawn(
 ) -> std::io::Result<(ShardHandle, JoinHandle<Shard<Gradient>>)> {
     let (inputs, receiver) = channel::bounded(QUEUED_REQUESTS_MAX + QUEUED_COMMANDS_MAX);
     let (retains_payload, decodes_lazily) = (shard.is_replicated(), shard.decodes_during_update());
+    let borrows = shard.applies_on_arrival() && !retains_payload;
     let settled_max = shard.held_max();
-    let push_reader = PushReader { shape: Arc::new(shard.shape().clone()), retains_payload, decodes_lazily };
+    let push_reader =
+        PushReader { shape: Arc::new(shard.shape().clone()), retains_payload, decodes_lazily, borrows };
     let executor = ShardExecutor::new((id, plan), shard, initial_effects, receiver.clone(), meters);
     let executor = Arc::new(Mutex::new(Some(executor)));
     let request_permits = Arc::new(Semaphore::new(QUEUED_REQUESTS_MAX));

@@ -1,12 +1,15 @@
 """Copies tensors of a replica to and from their places in a flat buffer."""
 
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
 
 from .._errors import refused
-from .._windlass import LookAhead
+from .._windlass import Client, DeviceVariables, LookAhead
 from . import _tree
 from ._layout import Flat, FlatLayout, flatten
+from ._memory import HostMemory
 
 if TYPE_CHECKING:
     from ._replica import Replica
@@ -67,22 +70,62 @@ class Packer:
         """
         return correction.apply(update, base, self.pieces()) if self.indices else 0.0
 
-    def on_device(self, copies: int, workers: int) -> "Packer":
-        """Returns a packer that subtracts on the tensors' device, if this many workers have room there.
+    def differs(self, base: Flat) -> bool:
+        """Whether the tensors have changed since `base`, which is as for `subtract`."""
+        pieces = self.pieces().items() if self.indices else ()
+        return not all(np.array_equal(piece, base[start : start + piece.size]) for start, piece in pieces)
 
-        Each of them needs this many copies of the tensors.
+    def read_gradients(self, update: Flat) -> bool:
+        """Like `subtract`, for the tensors' gradients. Returns whether they are finite."""
+        raise NotImplementedError
+
+    def on_device(self, client: Client, copies: int, workers: int) -> "Packer":
+        """Returns a `DevicePacker`, if this many workers have room on the tensors' device.
+
+        Each of them needs this many copies of the tensors, apart from any that the codecs need.
         """
         return self
 
     def forget_base(self) -> None:
         """Called when the next `subtract` has another base."""
 
-    def allocate(self) -> Flat | None:
-        """Returns an uninitialized buffer that the device reaches without a further copy, if there is one."""
-        return None
+    def allocate(self, client: Client) -> HostMemory:
+        """Returns memory for a flat buffer that the device and the servers reach with the fewest copies."""
+        return HostMemory(client, 4 * self._layout.size)
 
     def wait(self) -> None:
         """Waits until `write` has read its buffer."""
+
+
+class DevicePacker(Packer):
+    """A packer that computes and encodes updates, and decodes pulls, on the tensors' device.
+
+    Its parts of the flat buffers on the host are then outdated, until `restore` is called.
+    """
+
+    def regrouped(self) -> "DevicePacker":
+        """Returns a successor if the script has moved or converted the tensors, and else this packer."""
+        raise NotImplementedError
+
+    def begin_exchange(self, values: Flat) -> tuple[DeviceVariables, Any] | None:
+        """Called before the push of the last `subtract`. Returns its encoded variables and their residual."""
+        raise NotImplementedError
+
+    def write_reply(self, values: Flat) -> None:
+        """Like `write`, for the reply to that push."""
+        raise NotImplementedError
+
+    def continue_ahead(self) -> None:
+        """Makes the next `subtract` prepare for `merge_reply`, as `Buffers.take_corrected_step` does."""
+        raise NotImplementedError
+
+    def merge_reply(self, values: Flat, sent: Flat, local_weight: float | None) -> None:
+        """The twin of `Buffers.merge_reply`. Without a weight, it adds the change since `sent`."""
+        raise NotImplementedError
+
+    def restore(self, values: Flat, base: Flat, sent: Flat) -> None:
+        """Brings those buffers up to date. No push may be in progress."""
+        raise NotImplementedError
 
 
 def joined(places: Iterable[slice]) -> list[slice]:

@@ -30,8 +30,10 @@ from .table_sharing import TableSharing
 _HEADER = struct.Struct("<??IIIQ?Q?")
 _ACTIVITY = "averaging gradients"
 
-# Gradients in one flat array, and their lengths.
-Bucket = tuple[Flat, list[int]]
+# The name of a codec, and tensors that a device has encoded with it.
+Encoded = tuple[str, NDArray[np.uint8]]
+# Gradients in one array, their lengths, and for encoded ones any other array that receives their mean.
+Bucket = tuple[Flat, list[int]] | tuple[Encoded, list[int], Encoded | None]
 
 
 class Pace(NamedTuple):
@@ -129,11 +131,20 @@ class Average(Strategy):
         return layout.unpack(self._mean, copy=None), notes
 
     def begin_in_place(
-        self, lengths: list[int], dtypes: list[str], weight: float, examples: int, loss: float | None
+        self,
+        lengths: list[int],
+        dtypes: list[str],
+        weight: float,
+        examples: int,
+        loss: float | None,
+        residual: Any,
     ) -> None:
-        """Begins an `average_gradients` that overwrites gradients of these lengths with their mean."""
+        """Begins an `average_gradients` that overwrites gradients of these lengths with their mean.
+
+        `residual` is their new one, if a device encodes them.
+        """
         self.before_step()
-        self.client.begin_reduce(lengths, dtypes, weight, _ACTIVITY, self._work(examples, loss))
+        self.client.begin_reduce(lengths, dtypes, weight, _ACTIVITY, self._work(examples, loss), residual)
         self._weight, self._deferred_metrics = weight, {}
 
     def send_in_place(self, buckets: Sequence[Bucket]) -> None:
@@ -142,13 +153,14 @@ class Average(Strategy):
 
     def finish_in_place(self, buckets: Sequence[Bucket], settings: bytes, note: bytes) -> list[bytes]:
         """Exchanges the remaining gradients, and returns the notes of the workers with weight."""
-        header = self._header([flat for flat, _ in buckets], self._weight, settings)
+        arrays = [first[1] if isinstance(first, tuple) else first for first, *_ in buckets]
+        header = self._header(arrays, self._weight, settings)
         result = self.client.finish_reduce(buckets, header + note)
         deferred, self._deferred_metrics = self._deferred_metrics, None
         self._log_deferred(deferred)
         return self._receive(*result)
 
-    def _header(self, gradients: Sequence[Flat], weight: float, settings: bytes) -> bytes:
+    def _header(self, gradients: Sequence[NDArray[Any]], weight: float, settings: bytes) -> bytes:
         first = _hash_unless_zero(gradients) if self.exchanges == 0 and not self.may_repeat_batch else 0
         parameters = 0 if self._fingerprint is None else zlib.crc32(_tree.dumps(self._fingerprint))
         hashes = zlib.crc32(settings), first, parameters
@@ -279,7 +291,7 @@ class Average(Strategy):
         self._record_result(with_tensors=self.launcher.rank == 0)
 
 
-def _hash_unless_zero(gradients: Sequence[Flat]) -> int:
+def _hash_unless_zero(gradients: Sequence[NDArray[Any]]) -> int:
     if not any(gradient.any() for gradient in gradients):
         return 0
     return zlib.crc32(_tree.digest(gradients).encode())

@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Collection, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -13,10 +13,12 @@ from .._state import _tree
 from .._state._constants import Constants
 from .._state._layout import Flat, flatten
 from .._state._measures import is_finite
-from .._state._packer import Correction, Packer, joined
+from .._state._memory import HostMemory
+from .._state._packer import Correction, DevicePacker, Packer, joined
 from .._state._replica import Kind, Named, Replica
 from .._state._statistics import as_pushed
 from .._state._unchanged import Unchanged
+from .._windlass import DeviceVariables
 from .precision import Precision
 
 # Outside async and ssp, a worker continues after a background push from a weighted mean of its parameters and
@@ -34,7 +36,8 @@ class _Parts(NamedTuple):
     # A pull writes these two.
     trained: Packer
     untrained: Packer
-    # The spans of the latter whose values are pushed, and those whose change is.
+    # The frozen parameters among the latter, the spans whose values are pushed, and those whose change is.
+    parameters: Packer
     mixed: list[slice]
     subtracted: list[slice]
 
@@ -67,6 +70,11 @@ class Buffers:
         # The packer that has been given the choice of its device, and the constants whose buffers it reaches.
         self._placed: Packer | None = None
         self._pinned: Constants | None = None
+        self._memories: list[HostMemory] = []
+        # The packer that has encoded its part of `update`, and the one whose part of the other buffers is
+        # outdated on the host.
+        self._encoder: DevicePacker | None = None
+        self._holder: DevicePacker | None = None
         self.is_update_finite = True
 
     @property
@@ -74,7 +82,27 @@ class Buffers:
         """The buffer that the next pull overwrites."""
         if self._latest_parts is not None:
             self._latest_parts.trained.wait()
+        self._restore()
         return self._values
+
+    def begin_push(self) -> tuple[Flat, tuple[DeviceVariables, Any] | None]:
+        """Returns the buffer for the reply, and the result of any `DevicePacker.begin_exchange`."""
+        packer, self._encoder = self._encoder, None
+        if packer is None:
+            return self.values, None
+        self._holder = packer
+        return self._values, packer.begin_exchange(self._values)
+
+    def after_exchange(self) -> None:
+        """Called after each push or pull."""
+        for memory in self._memories:
+            memory.after_exchange()
+
+    def _restore(self) -> None:
+        """Gives the host what only a device has. No push may be in progress."""
+        holder, self._holder = self._holder, None
+        if holder is not None:
+            holder.restore(self._values, self._base, self._sent)
 
     @property
     def update(self) -> Flat:
@@ -95,21 +123,40 @@ class Buffers:
             trained = old.trained if old.trained.indices == trained.indices else trained
         mixed = joined(place for name, place in others.items() if name in self._mixed)
         subtracted = joined(place for name, place in others.items() if name not in self._mixed)
-        self._latest_parts = _Parts(moving, *sizes, trained, self._packer(others), mixed, subtracted)
+        self._latest_parts = _Parts(
+            moving,
+            *sizes,
+            trained,
+            self._packer(others),
+            self._packer(others.keys() & self.frozen),
+            mixed,
+            subtracted,
+        )
         return self._latest_parts
+
+    def _current_parts(self) -> _Parts:
+        """Like `_parts`, with a packer that fits the tensors and the buffers. No push may be running."""
+        parts = self._parts()
+        if isinstance(old := parts.trained, DevicePacker) and (new := old.regrouped()) is not old:
+            old.wait()
+            self._placed, self._latest_parts = new, (parts := parts._replace(trained=new))
+        if self._holder is not parts.trained:
+            self._restore()
+        return parts
 
     def _packer(self, names: Collection[str]) -> Packer:
         indices = {name: index for index, name in enumerate(self._variables.names) if name in names}
         return self._replica.packer(self._variables.layout, indices)
 
     def _set_base(self, base: Flat) -> None:
+        self._restore()
         self._base = base
         self._parts().trained.forget_base()
 
     def close(self) -> None:
         """Frees what the packers hold on a device."""
         self._parts().trained.wait()
-        self._latest_parts = self._placed = None
+        self._latest_parts = self._placed = self._encoder = self._holder = None
 
     # Constants
 
@@ -190,14 +237,17 @@ class Buffers:
             self._protected = Unchanged(self._replica, self._names_to_protect())
         self._has_pulled = True
         self._notice_pulled_constants()
-        self._load(self._values)
+        parts = self._current_parts()
+        parts.untrained.write(self._values)
+        (parts.trained.write if self._holder is None else self._holder.write_reply)(self._values)
         self._settle()
         self._base, constants, protected = self._values, self._constants, self._protected.checksums
         self._precision.after_pull()
         if self._replica.rounds_parameters and not self._precision.is_as_stored(constants.moving, protected):
             # The rounding error must not count as a change.
             others = constants.moving.keys() & {*protected, *self._variables.statistics}
-            stored = self._replica.as_stored(constants.views(self._values, without=others))
+            unread = others if self._holder is None else others | self._holder.indices.keys()
+            stored = self._replica.as_stored(constants.views(self._values, without=unread))
             self._base = constants.pack(constants.buffer(), stored | self._replica.read(others))
 
     def _names_to_protect(self) -> list[str]:
@@ -208,11 +258,6 @@ class Buffers:
     def _notice_pulled_constants(self) -> None:
         if self._constants.checksums:
             self._constants.release_received(self._client.constants())
-
-    def _load(self, flat: Flat) -> None:
-        parts = self._parts()
-        parts.untrained.write(flat)
-        parts.trained.write(flat)
 
     def _fetch(self, into: Flat, with_state: bool = False) -> NDArray[np.uint8]:
         """Fetches parameters to load. Afterward, all variables that differ from the replica's are moving."""
@@ -248,6 +293,7 @@ class Buffers:
         """Measures the next update of these variables from their current values."""
         constants = self._constants
         constants.release_edited()
+        self._restore()
         local = self._replica.read([name for name in names if name in constants.moving])
         self._set_base(constants.pack(constants.buffer(moving=self._base), local))
         self._protected.refresh(self.frozen.intersection(names))
@@ -263,12 +309,14 @@ class Buffers:
     def edits(self) -> Named:
         """Returns what the script has added to its parameters since the base."""
         self.notice_edits()
+        self._restore()
         base = self._constants.views(self._base, without=self._ignored_edits())
         own = self._replica.read(base)
         return {name: a - base[name] for name, a in own.items() if not np.array_equal(a, base[name])}
 
     def final_edits(self, follows_background_push: bool) -> dict[str, Flat]:
         """Returns the variables that the script has edited since its last push, with NaN where it has not."""
+        self._restore()
         unedited = self._sent if follows_background_push else self._base
         self.notice_edits()
         # No push follows, so its buffer is free. One variable at a time needs no mask of the whole model.
@@ -285,41 +333,59 @@ class Buffers:
 
     # Updates
 
-    def compute_update(self, steps: int, momentum: float | None) -> float:
+    def compute_update(self, steps: int, momentum: float | None, continues: bool = False) -> float:
         """Fills `update` from the replica, or with `--in-flight 2` from the last `capture`.
 
-        Returns the norm of the trained parameters' change. The arguments are those of `Correction`.
+        Returns the norm of the trained parameters' change. `continues` announces `take_corrected_step`, and
+        the other arguments are those of `Correction`.
         """
         correction = Correction(self._look_ahead, steps, momentum)
-        if self._launcher.syncs_in_background:
-            parts, update, local = self._parts(), self.update, self._local
-            norm = correction.apply(update, self._base, {s.start: local[s] for s in parts.trained.spans})
+        parts, is_captured = self._placed_parts(), self._launcher.syncs_in_background
+        trained, update, local = parts.trained, self.update, self._local
+        if isinstance(trained, DevicePacker):
+            self._encoder = trained
+            if continues:
+                trained.continue_ahead()
+        if is_captured and not isinstance(trained, DevicePacker):
+            norm = correction.apply(update, self._base, {span.start: local[span] for span in trained.spans})
+        else:
+            norm = trained.subtract(update, self._base, correction)
+        if is_captured:
             for span in parts.untrained.spans:
                 update[span] = local[span]
         else:
-            parts = self._placed_parts()
-            norm = parts.trained.subtract(self.update, self._base, correction)
-            parts.untrained.read_into(self.update)
+            parts.untrained.read_into(update)
         self._subtract_untrained(parts)
-        are_finite = (is_finite(self.update[span]) for span in parts.untrained.spans)
+        self._measure_replaced()
+        are_finite = (is_finite(update[span]) for span in parts.untrained.spans)
         self.is_update_finite = math.isfinite(norm) and all(are_finite)
         return norm
 
     def _placed_parts(self) -> _Parts:
         """Chooses the device after a step, when the script has allocated what it needs."""
-        parts = self._parts()
+        parts, link, self._encoder = self._current_parts(), self._launcher, None
         if parts.trained is not self._placed:
-            self._placed = parts.trained.on_device(1 + self._looks_ahead, self._launcher.workers_per_gpu)
+            copies = 1 + self._looks_ahead + link.syncs_in_background
+            self._placed = parts.trained.on_device(self._client, copies, link.workers_per_gpu)
             self._latest_parts = parts = parts._replace(trained=self._placed)
-        if self._pinned is not self._constants and not self._constants.is_mapped:
+        if self._pinned is not self._constants:
             self._pinned = self._constants
-            values, update = parts.trained.allocate(), parts.trained.allocate()
-            if values is not None and update is not None:
-                values[:], update[:] = self._values, 0
-                self._base = values if self._base is self._values else self._base
-                self._connection.values = self._values = self._sent = self._local = values
-                self._constants.update = update
+            self._move_buffers(parts.trained)
         return parts
+
+    def _move_buffers(self, packer: Packer) -> None:
+        """Moves `values` and `update` to the best memory, unless constants would waste most of it."""
+        if 2 * sum(span.stop - span.start for span in self._constants.spans) < len(self._values):
+            self._memories = []
+            return
+        packer.wait()
+        self._memories, old = [packer.allocate(self._client) for _ in range(2)], self._values
+        values, self._constants.update = (memory.array.view(np.float32) for memory in self._memories)
+        values[:] = old
+        self._connection.values = self._values = values
+        self._base, self._sent, self._local = (
+            values if flat is old else flat for flat in (self._base, self._sent, self._local)
+        )
 
     def _subtract_untrained(self, parts: _Parts) -> None:
         """Turns the values of the untrained variables in `update` into what is pushed."""
@@ -330,10 +396,15 @@ class Buffers:
             np.subtract(base[span], update[span], out=update[span])
         for name in self._protected.checksums.keys() & moving:
             update[moving[name]] = 0
+
+    def _measure_replaced(self) -> None:
+        """A refreshed target network has made the whole way to the same values on each worker.
+
+        Adding up these stale changes would overshoot, so they are measured from the servers' current values.
+        """
         if self._launcher.mode in ("sync", "fedavg", "fedasync"):
             return
-        # A refreshed target network has made the whole way to the same values on each worker. Adding up these
-        # stale changes would overshoot, so they are measured from the servers' current values.
+        update, base, moving = self.update, self._base, self._constants.moving
         if replaced := [moving[name] for name in self.frozen & moving.keys() if update[moving[name]].any()]:
             self._client.fetch_changes(current := self._constants.buffer(), False)
             for place in replaced:
@@ -341,45 +412,82 @@ class Buffers:
 
     # Pushes in the background
 
+    def _host_packers(self, parts: _Parts) -> list[Packer]:
+        return [packer for packer in (parts.trained, parts.untrained) if not isinstance(packer, DevicePacker)]
+
     def capture(self) -> None:
-        """Copies the replica's moving variables, for `merge_reply` and `compute_update`."""
-        self._local = self._constants.pack(self._constants.spare(self._sent))
+        """Copies the moving variables that no device computes on, for `merge_reply` and `compute_update`."""
+        self._local = self._constants.spare(self._sent)
+        for packer in self._host_packers(self._parts()):
+            packer.read_into(self._local)
 
     def take_corrected_step(self) -> None:
         """Until its reply arrives, a worker continues from what `update` does to the servers' parameters."""
-        if self._looks_ahead:
-            for span in self._parts().trained.spans:
-                np.subtract(self._base[span], self.update[span], out=self._local[span])
-            self._load(self._local)
+        parts, local = self._parts(), self._local
+        if self._looks_ahead and not isinstance(parts.trained, DevicePacker):
+            for span in parts.trained.spans:
+                np.subtract(self._base[span], self.update[span], out=local[span])
+            parts.trained.write(local)
         # The rounding of a merged reply must not count as a change.
-        self._sent = self._constants.pack(self._local) if self._replica.rounds_parameters else self._local
+        for packer in self._host_packers(parts) if self._replica.rounds_parameters else ():
+            packer.read_into(local)
+        self._sent = local
 
     def merge_reply(self, has_stepped: bool) -> None:
         """Mixes the reply to a background push with the progress until the last `capture`."""
-        local, values = self._local, self._values
-        self._set_base(values)
+        captured = self._parts().untrained
         self._notice_pulled_constants()
-        if self._launcher.mode in ("async", "ssp") or not has_stepped:
-            # Adding the local change to the reply could make a variance negative.
-            means = [(span, (local[span] + values[span]) / 2) for span in self._parts().mixed]
-            for span in self._constants.spans:
-                local[span] -= self._sent[span]
-                local[span] += values[span]
-            for span, mean in means:
-                local[span] = mean
-        else:
+        parts, local, values, sent = self._current_parts(), self._local, self._values, self._sent
+        self._base, adds = values, self._launcher.mode in ("async", "ssp") or not has_stepped
+        if not adds:
             note("with `--in-flight 2`, a worker averages each reply with the steps that it took meanwhile")
-            for span in self._constants.spans:
+        if parts.untrained is not captured:
+            parts.untrained.read_into(local)
+        # Adding the local change to the reply could make a variance negative.
+        means = [(span, (local[span] + values[span]) / 2) for span in parts.mixed if adds]
+        for span in (span for packer in self._host_packers(parts) for span in packer.spans):
+            if adds:
+                local[span] -= sent[span]
+                local[span] += values[span]
+            else:
                 local[span] *= _LOCAL_WEIGHT
                 local[span] += (1 - _LOCAL_WEIGHT) * values[span]
-        self._load(local)
+        for span, mean in means:
+            local[span] = mean
+        for packer in self._host_packers(parts):
+            packer.write(local)
+        if isinstance(parts.trained, DevicePacker):
+            parts.trained.merge_reply(values, sent, None if adds else float(_LOCAL_WEIGHT))
         self._settle()
 
     # Gradients
 
     def base_of_parameters(self) -> Named:
         """Returns the base of all variables except the statistics."""
+        self._restore()
         return self._variables.views(self._base, without=self._variables.statistics)
+
+    @property
+    def is_on_device(self) -> bool:
+        """Whether a device holds the base of the trained parameters."""
+        return isinstance(self._parts().trained, DevicePacker)
+
+    def has_edited_parameters(self) -> bool:
+        """Whether any differs from the base."""
+        parts = self._current_parts() if self.is_on_device else self._parts()
+        return parts.trained.differs(self._base) or parts.parameters.differs(self._base)
+
+    def read_gradients(self) -> None:
+        """Fills `update` from the replica's gradients and statistics."""
+        self._constants.release_edited(is_every_step=True)
+        parts = self._placed_parts()
+        self._encoder = parts.trained if isinstance(parts.trained, DevicePacker) else None
+        are_finite = parts.trained.read_gradients(self.update)
+        parts.untrained.read_into(self.update)
+        self._subtract_untrained(parts)
+        for span in parts.parameters.spans:
+            self.update[span] = 0
+        self.is_update_finite = are_finite and all(is_finite(self.update[s]) for s in parts.untrained.spans)
 
     def pushed_statistics(self) -> dict[str, Flat]:
         """Returns what a push of gradients holds for each running statistic."""

@@ -21,6 +21,8 @@ class Gradients(Pushing):
 
     # Whether the script has passed overlap=True.
     has_asked_for_overlap = False
+    # The pieces of the step in progress, and its learning rate.
+    _pending: tuple[list[Flat], float]
 
     def _load_pulled(self) -> None:
         super()._load_pulled()
@@ -31,14 +33,16 @@ class Gradients(Pushing):
         self._base_checksums = self._device_checksums()
 
     def _device_checksums(self) -> dict[str, str]:
-        if self.replica.is_on_host:
+        if self.replica.is_on_host or self.buffers.is_on_device:
             return {}
         return self.replica.checksums(self.buffers.base_of_parameters())
 
     def check_unedited(self) -> None:
         """Raises `Refused` if the script has changed a parameter, which the next pull would undo."""
         self.buffers.check_frozen(use_updates())
-        if self.replica.is_on_host:
+        if not self._base_checksums:
+            if not self.buffers.has_edited_parameters():
+                return
             expected = self.buffers.base_of_parameters()
             edited = [n for n, a in self.replica.read(expected).items() if not np.array_equal(a, expected[n])]
         else:
@@ -76,10 +80,17 @@ class Gradients(Pushing):
         self.connection.abort(str(error), cannot_overlap=request != "if_script_asks")
         raise error
 
-    def push(self, gradients: Mapping[str, Flat] | Flat, examples: int, lr: float, loss: Loss | None) -> None:
-        """Takes a step with a flat gradient for each parameter, or with one array for all variables."""
+    def push(
+        self, gradients: Mapping[str, Flat] | Flat | None, examples: int, lr: float, loss: Loss | None
+    ) -> None:
+        """Takes a step with a flat gradient for each parameter, or with one array for all variables.
+
+        Without `--in-flight 2`, None stands for the gradients that the replica's packer reads.
+        """
         if not self.is_over:
-            if isinstance(gradients, Mapping):
+            if gradients is None:
+                self._pending = [], lr
+            elif isinstance(gradients, Mapping):
                 named = {**gradients, **self.buffers.pushed_statistics()}
                 self._pending = [named[name] for name in self.variables.names], lr
             else:
@@ -93,8 +104,10 @@ class Gradients(Pushing):
             return self._step_in_background(pieces, self._counted(examples), loss, lr)
         deferred, self._deferred_metrics = self._deferred_metrics, None
         self._before_push()
-        if all(map(is_finite, pieces)):
-            self.pusher.push(pieces, self._counted(examples), loss, lr)
+        if not pieces:
+            self.buffers.read_gradients()
+        if all(map(is_finite, pieces)) and (pieces or self.buffers.is_update_finite):
+            self.pusher.push(pieces or [self.buffers.update], self._counted(examples), loss, lr)
         else:
             self.pusher.discard()
         self._load_pulled()

@@ -48,8 +48,17 @@ class Pusher:
     ) -> None:
         """Pushes and pulls. In the background, `wait` completes that."""
         weight = min(examples, _WEIGHT_MAX * self._launcher.local_epochs, _EXAMPLES_PER_PUSH_MAX)
-        arguments = pieces, weight, math.nan if loss is None else float(loss), self._buffers.values
-        push_pull = functools.partial(self._client.push_pull, *arguments, None, lr, in_background, self.work)
+        values, encoded = self._buffers.begin_push()
+        arguments, options = (
+            (weight, math.nan if loss is None else float(loss), values),
+            (lr, in_background, self.work),
+        )
+        if encoded is None:
+            push_pull = functools.partial(self._client.push_pull, pieces, *arguments, None, *options)
+        else:
+            push_pull = functools.partial(
+                self._client.push_pull_on_device, pieces[0], *arguments, encoded, *options
+            )
         if in_background:
             self.background = BackgroundPush(self._client, push_pull)
         else:
@@ -70,6 +79,7 @@ class Pusher:
 
     def _record(self, step: int | None) -> None:
         _exit.failure = None
+        self._buffers.after_exchange()
         if step is not None and step < self.step and not self._launcher.is_site:
             if self._launcher.recovers_exactly:
                 self._launcher.stop_run("the run has rolled back, and the script would not repeat its steps")

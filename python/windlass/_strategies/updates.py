@@ -243,11 +243,12 @@ class Updates(Pushing):
                 return self._after_pull()
             if not (is_last or self._is_due()):
                 return
-        self._compute_update()
+        in_background = self.launcher.syncs_in_background and not is_last
+        self._compute_update(in_background)
         self._before_push()
         examples, loss = self.local.take()
         self.client.set_local_examples(0)
-        if in_background := self.launcher.syncs_in_background and not is_last:
+        if in_background:
             self.buffers.take_corrected_step()
         if not self.buffers.is_update_finite:
             self.pusher.discard()
@@ -261,10 +262,12 @@ class Updates(Pushing):
         self._pushed_steps = self.progress.steps
         self.local.begin_interval()
 
-    def _compute_update(self) -> None:
+    def _compute_update(self, continues: bool) -> None:
         known = [momentum for momentum in self.momenta.values() if momentum is not None]
         momentum = max(known) if known and len(known) == len(self.momenta) else None
-        norm = self.buffers.compute_update(max(0, self.progress.steps - self.local.steps), momentum)
+        norm = self.buffers.compute_update(
+            max(0, self.progress.steps - self.local.steps), momentum, continues
+        )
         if self._spikes is not None:
             self._spikes.on_update(norm)
 

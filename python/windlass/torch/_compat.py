@@ -105,6 +105,12 @@ def unflattened(flat: torch.Tensor, like: Sequence[torch.Tensor]) -> list[torch.
     return list(torch._utils._unflatten_dense_tensors(flat, like))  # type: ignore[no-untyped-call]
 
 
+def broadcast_coalesced(tensors: list[torch.Tensor], bucket_bytes: int) -> None:
+    """Broadcasts rank 0's tensors in buckets, as DDP does with a model's buffers."""
+    group: Any = torch.distributed.group.WORLD
+    torch.distributed._broadcast_coalesced(group, tensors, bucket_bytes, 0)
+
+
 def copy_each(targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor]) -> None:
     """Like `copy_` for each pair, with few kernels on a GPU."""
     torch._foreach_copy_(list(targets), list(sources))

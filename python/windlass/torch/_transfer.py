@@ -14,20 +14,24 @@ The code relies on these rules of PyTorch, from "CUDA semantics" and the note on
 6. A future orders streams only on the devices that it was created with. Its callbacks run on other streams,
    with the current device of the thread that completed it.
 7. A new thread's current device is GPU 0. Pinning memory or restoring a stream can create a context there.
+8. Memory that has been registered with CUDA counts as pinned, but rule 4 does not apply to it. A failed
+   registration also fails the next kernel's launch.
 """
 
 import contextlib
 import functools
 import os
+import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import torch
 from torch import Tensor
 
 from .._errors import refused
-from .._state._layout import Flat
+from .._state._memory import HostMemory
+from .._windlass import Arena, Client
 from . import _buckets
 from ._buckets import buckets_of, fill, flat_of
 from ._compat import copy_each, unflattened
@@ -36,6 +40,8 @@ T = TypeVar("T")
 
 _BLOCKING_VARIABLE = "WINDLASS_BLOCKING_COPIES"
 _ALIGNMENT_BYTES = 64
+# The flag of `cudaHostRegister` that pins memory for all devices.
+_PORTABLE = 1
 
 
 class QueuedWork:
@@ -100,28 +106,28 @@ def download_flat(buckets: Sequence[Sequence[Tensor]]) -> list[Tensor]:
     return copies
 
 
-class Filling:
+class Filling(QueuedWork):
     """Copies into given tensors on the host, which need no staging if they are pinned."""
 
-    def __init__(self) -> None:
+    def __init__(self, pairs: Iterable[tuple[Tensor, Tensor]]) -> None:
+        """Starts to copy each flat source to its target, which comes first."""
         self._staged: list[tuple[Tensor, Tensor]] = []
-        self._work: dict[torch.device, QueuedWork] = {}
-
-    def add(self, target: Tensor, source: Tensor) -> None:
-        """Starts to copy a flat tensor."""
-        if not _is_asynchronous(source.device):
-            target.copy_(source)
-            return
-        pinned = target if target.is_pinned() else next(_staging_for([[source]]))
-        assert pinned is not None
-        _start_download(pinned, source)
-        self._staged += [] if pinned is target else [(target, pinned)]
-        self._work[source.device] = QueuedWork([source])
+        sources = {}
+        for target, source in pairs:
+            sources[source.device] = source
+            if not _is_asynchronous(source.device):
+                target.copy_(source)
+            elif target.is_pinned():
+                _start_download(target, source)
+            else:
+                pinned = next(_staging_for([[source]]))
+                assert pinned is not None
+                self._staged.append((target, _start_download(pinned, source)))
+        super().__init__(sources.values())
 
     def wait(self) -> None:
         """Completes the copies."""
-        for work in self._work.values():
-            work.wait_unless_done()
+        self.synchronize()
         for target, pinned in self._staged:
             target.copy_(pinned)
 
@@ -173,12 +179,52 @@ def empty_on_host(targets: Sequence[Tensor]) -> list[Tensor]:
     ]
 
 
-def pinned_floats(size: int, tensors: Iterable[Tensor]) -> Flat | None:
-    """Returns an uninitialized array that these tensors' devices can copy asynchronously, if they do that."""
-    for device in _asynchronous_devices(tensors):
+def uploaded(flat: Tensor, device: torch.device) -> Tensor:
+    """Returns a copy of a tensor on a device, as `upload` makes it with `is_final`."""
+    upload([copy := torch.empty_like(flat, device=device)], [flat], is_final=True)
+    return copy
+
+
+class PinnedMemory(HostMemory):
+    """Host memory that the devices of some tensors copy to and from asynchronously, if they can do that."""
+
+    def __init__(self, client: Client, size: int, tensors: Iterable[Tensor]) -> None:
+        super().__init__(client, size)
+        self._devices, self._moves = _asynchronous_devices(tensors), 0
+        self._unregister: Callable[[], object] | None = None
+        if self._devices and not self._register():
+            with _on_device(self._devices[0]):
+                pinned = torch.zeros(size, dtype=torch.uint8, device="cpu", pin_memory=True)
+            self.arena, self.array = None, pinned.numpy()
+
+    def after_exchange(self) -> None:
+        if self.arena is not None and self._unregister is not None and self.arena.moves() != self._moves:
+            self._unregister()
+            self._moves, self._unregister = self.arena.moves(), None
+            self._register()
+
+    def _register(self) -> bool:
+        if self.arena is None or (device := self._devices[0]).type != "cuda":
+            return False
+        address, runtime = self.array.ctypes.data, torch.cuda.cudart()  # type: ignore[no-untyped-call]
         with _on_device(device):
-            return torch.empty(size, dtype=torch.float32, device="cpu", pin_memory=True).numpy()
-    return None
+            if runtime.cudaHostRegister(address, self.array.nbytes, _PORTABLE) != runtime.cudaError.success:
+                with contextlib.suppress(RuntimeError):
+                    torch.ones(1, device=device)  # Rule 8.
+                return False
+        self._unregister = finalizer = weakref.finalize(
+            self, _unregister, self.arena, self._devices, os.getpid()
+        )
+        finalizer.atexit = False
+        return True
+
+
+def _unregister(arena: Arena, devices: list[torch.device], process: int) -> None:
+    if os.getpid() == process:
+        for device in devices:
+            torch.cuda.synchronize(device)
+        with _on_device(devices[0]):
+            torch.cuda.cudart().cudaHostUnregister(arena.array().ctypes.data)  # type: ignore[no-untyped-call]
 
 
 def free_bytes(device: torch.device) -> int | None:
@@ -250,48 +296,61 @@ class Producers:
 
 
 class DownloadQueue:
-    """A queue that downloads `flat_of` each bucket on a side stream, while the device computes further ones.
+    """A queue that downloads buckets on a side stream, while the device computes further ones.
 
     A tensor must not change until its copy has been taken.
     """
 
     def __init__(self) -> None:
-        self._pending: list[Sequence[Tensor]] = []
+        self._pending: list[_Queued] = []
         self._pending_bytes = 0
         # Each download keeps its tensors alive (rule 3).
-        self._started: deque[tuple[Download, list[Sequence[Tensor]]]] = deque()
+        self._started: deque[tuple[Filling, list[_Queued]]] = deque()
 
-    def put(self, bucket: Sequence[Tensor]) -> None:
-        """Adds tensors that the current stream has computed, or that `Producers` has marked as ready."""
+    def put(
+        self, bucket: Sequence[Tensor], target: Tensor, encode: Callable[[Sequence[Tensor]], Tensor]
+    ) -> None:
+        """Adds tensors that the current stream has computed, or that `Producers` has marked as ready.
+
+        The side stream runs `encode`, and copies its result to `target`.
+        """
         Producers(bucket[0]).mark_ready()
-        self._pending.append(bucket)
-        self._pending_bytes += sum(map(Tensor.numel, bucket)) * bucket[0].element_size()
+        self._pending.append(_Queued(bucket, target, encode))
+        self._pending_bytes += target.nbytes
         if 2 * self._pending_bytes >= _buckets.DEVICE_BYTES:
             self._start()
 
-    def take_arrived(self) -> list[Tensor]:
-        """Returns the next copies that are complete. This never waits, so an autograd hook may call it."""
-        copies = []
+    def take_arrived(self) -> int:
+        """Returns how many more targets are complete. This never waits, so an autograd hook may call it."""
+        count = 0
         while self._started and self._started[0][0].is_done():
-            copies += self._take_bucket()
-        return copies
+            count += self._take_download()
+        return count
 
-    def take_rest(self) -> Iterator[list[Tensor]]:
-        """Yields the remaining copies, each bucket as soon as it has arrived."""
+    def take_rest(self) -> Iterator[int]:
+        """Yields such numbers for the remaining targets, as soon as they are complete."""
         if self._pending:
             self._start()
         while self._started:
-            yield self._take_bucket()
+            yield self._take_download()
 
-    def _take_bucket(self) -> list[Tensor]:
-        copies = self._started[0][0].wait()
-        self._started.popleft()
-        return copies
+    def _take_download(self) -> int:
+        self._started[0][0].wait()
+        return len(self._started.popleft()[1])
 
     def _start(self) -> None:
-        buckets, self._pending, self._pending_bytes = self._pending, [], 0
-        with _on_streams(map(_side_stream, _asynchronous_devices(bucket[0] for bucket in buckets))):
-            self._started.append((Download(list(map(flat_of, buckets))), buckets))
+        queued, self._pending, self._pending_bytes = self._pending, [], 0
+        streams = map(_side_stream, _asynchronous_devices(bucket[0] for bucket, _, _ in queued))
+        with _on_streams(streams), torch.no_grad():
+            self._started.append(
+                (Filling((target, encode(bucket)) for bucket, target, encode in queued), queued)
+            )
+
+
+class _Queued(NamedTuple):
+    bucket: Sequence[Tensor]
+    target: Tensor
+    encode: Callable[[Sequence[Tensor]], Tensor]
 
 
 def _start_download(pinned: Tensor, source: Tensor) -> Tensor:

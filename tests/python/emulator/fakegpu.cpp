@@ -8,6 +8,7 @@
 #include <ATen/detail/PrivateUse1HooksInterface.h>
 #include <c10/core/CPUAllocator.h>
 #include <c10/core/CachingDeviceAllocator.h>
+#include <c10/core/InferenceMode.h>
 #include <torch/library.h>
 #include <unistd.h>
 
@@ -304,6 +305,8 @@ void run_on_host(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
       for (auto& [own, host] : tensors) if (host.is_same(result)) return own;
       TORCH_CHECK_NOT_IMPLEMENTED(result.layout() == c10::kStrided, "fakegpu has no sparse tensors");
       TORCH_CHECK_TYPE(IS_CUDA || result.scalar_type() != c10::kDouble, "this device does not support float64");
+      // A view is an inference tensor if and only if its base is.
+      c10::InferenceMode mode(is_view ? tensors.front().first.is_inference() : c10::InferenceMode::is_enabled());
       return over(device_storage(result.storage()), result);
     });
   }
@@ -364,6 +367,12 @@ void fakegpu_register_runtime(int (*count)()) {
   c10::impl::registerDeviceGuard(TYPE, new Guard);
   if (!IS_CUDA) return at::RegisterPrivateUse1HooksInterface(new Hooks<at::PrivateUse1HooksInterface>);
   at::CUDAHooksRegistry()->Register("CUDAHooks", [](at::CUDAHooksArgs) { return std::make_unique<CudaHooks>(); });
+}
+
+// Pins memory that is not the allocator's, as cudaHostRegister does. A size of 0 undoes that.
+int fakegpu_register_memory(const char* data, size_t bytes) {
+  std::lock_guard guard(lock);
+  return bytes ? !pinned.emplace(data, bytes).second : !pinned.erase(data);
 }
 
 // Routes one operator, such as "aten::add.Tensor", to its CPU kernel.

@@ -67,6 +67,10 @@ _fixed_visible = functools.cache(_visible)
 _read_device_count = ctypes.CFUNCTYPE(ctypes.c_int)(lambda: len(_fixed_visible()))
 
 
+def _register_memory(address, size):
+    return _lib.fakegpu_register_memory(ctypes.c_void_p(address), ctypes.c_size_t(size))
+
+
 def _torch_directory():
     return Path(importlib.machinery.PathFinder.find_spec("torch").origin).parent
 
@@ -193,7 +197,12 @@ def _install_cuda(torch):
     cuda.graphs._cuda_isCurrentStreamCapturing = lambda: bool(captures)
     cuda._queued_calls.clear()
     vars(cuda).update(
-        _cudart=types.SimpleNamespace(cudaMemGetInfo=lambda _: (_MEMORY, _MEMORY)),
+        _cudart=types.SimpleNamespace(
+            cudaMemGetInfo=lambda _: (_MEMORY, _MEMORY),
+            cudaHostRegister=lambda address, size, _: _register_memory(address, size),
+            cudaHostUnregister=lambda address: _register_memory(address, 0),
+            cudaError=types.SimpleNamespace(success=0),
+        ),
         _device_count_nvml=lambda: len(_visible()),
         _exchange_device=exchange_device,
         _maybe_exchange_device=lambda index: exchange_device(index),

@@ -14,6 +14,7 @@ mod tensor;
 
 use std::borrow::Cow;
 use std::ops::Range;
+use std::sync::Arc;
 
 use windlass_common::codec::{Codec, Precision};
 use windlass_common::ids::{ShardId, Step, WorkerId};
@@ -28,6 +29,8 @@ pub use compressor::Compressor;
 pub use elements::Piece;
 use elements::{ReduceBuffers, ReduceElements};
 pub use tensor::Tensors;
+
+use crate::device::DeviceFloats;
 
 /// The group, identity and settings of a collective call.
 #[derive(Clone, Debug)]
@@ -80,6 +83,8 @@ pub struct InPlace {
     pub weight: f64,
     /// The training work to count. See [`Reduce::work`].
     pub work: Option<CallWork>,
+    /// The tensors' new residual, if a device encodes them with a codec that has one. It is complete once they are.
+    pub residual: Option<Arc<dyn DeviceFloats>>,
 }
 
 /// The outputs of a collective call other than the mean: each member's bytes, and status from the servers.
@@ -102,7 +107,6 @@ pub struct Collective<'a> {
     /// The group, ID, tag and operation that every chunk carries.
     call: Call,
     step: Step,
-    codecs: Codecs,
     /// The chunk sizes, and how many chunks may be in flight to each shard.
     chunking: Chunking,
     /// How long the shards wait for other members. `None` waits indefinitely.
@@ -158,7 +162,7 @@ impl<'a> Collective<'a> {
             buffers,
             (lengths, input.precisions.to_vec()),
             weight_and_work,
-            input.is_gradient.then_some(compressor),
+            (input.is_gradient.then_some(compressor), None),
         );
         Self { opaque: input.note.into(), has_note: true, ..call }
     }
@@ -167,13 +171,13 @@ impl<'a> Collective<'a> {
     /// same gradients, but they are [supplied](Self::supply) later, and then [the note](Self::supply_note). It cannot
     /// be [restarted](Self::restart).
     pub fn reduce_in_place(context: CallContext, input: InPlace, compressor: &'a mut Compressor) -> Self {
-        let InPlace { lengths, precisions, weight, work } = input;
+        let InPlace { lengths, precisions, weight, work, residual } = input;
         Self::new_reduce(
             context,
             ReduceBuffers::InPlace(Vec::new()),
             (lengths, precisions),
             (weight, work),
-            Some(compressor),
+            (Some(compressor), residual),
         )
     }
 
@@ -183,7 +187,7 @@ impl<'a> Collective<'a> {
         buffers: ReduceBuffers<'a>,
         (lengths, precisions): (Vec<usize>, Vec<Precision>),
         weight_and_work: (f64, Option<CallWork>),
-        compressor: Option<&'a mut Compressor>,
+        (compressor, residual): (Option<&'a mut Compressor>, Option<Arc<dyn DeviceFloats>>),
     ) -> Self {
         let Codecs { push, pull } = context.codecs;
         let precisions =
@@ -196,9 +200,15 @@ impl<'a> Collective<'a> {
         if context.chunking.is_summed(&operation) {
             chunks.insert(0, Vec::new());
         }
+        let codecs = operation.codecs(context.codecs);
         let call = Self::new(context, operation, &[], 0, chunks.len());
-        let elements =
-            ReduceElements::new(buffers, (lengths, precisions, chunks), weight_and_work, compressor);
+        let elements = ReduceElements::new(
+            buffers,
+            (lengths, precisions, chunks),
+            weight_and_work,
+            codecs,
+            (compressor, residual),
+        );
         Self { elements: Some(elements), has_note: false, ..call }
     }
 
@@ -231,7 +241,7 @@ impl<'a> Collective<'a> {
         first: usize,
         chunks: usize,
     ) -> Self {
-        let CallContext { group, id, tag, step, shards, codecs, chunking, timeout_us, node: mut node_peers } =
+        let CallContext { group, id, tag, step, shards, chunking, timeout_us, node: mut node_peers, .. } =
             context;
         let is_summed = chunking.is_summed(&operation);
         node_peers.retain(|worker| is_summed && group.members.contains(worker));
@@ -239,7 +249,6 @@ impl<'a> Collective<'a> {
             is_summed,
             node_peers,
             encoded: Vec::new(),
-            codecs: operation.codecs(codecs),
             call: Call { group, id, tag, operation },
             step,
             chunking,
@@ -378,6 +387,16 @@ impl<'a> Collective<'a> {
         Some((Chunk { segments, ..chunk }, payload))
     }
 
+    /// Returns the parts of the caller's memory that a shard may write the whole result of a sent chunk to, if there are any.
+    pub fn target(&self, index: u32) -> Option<Vec<&[u8]>> {
+        match (&self.tensors, &self.elements) {
+            (Some(tensors @ Tensors::Combine { .. }), _) => {
+                Some(vec![tensors.input(self.tensor_index(index)?, self.chunking)])
+            }
+            (_, elements) => elements.as_ref()?.target(index),
+        }
+    }
+
     /// The position of a chunk among those that carry tensors.
     fn tensor_index(&self, index: u32) -> Option<u32> {
         index.checked_sub(self.is_summed.into())
@@ -405,14 +424,28 @@ impl<'a> Collective<'a> {
     /// # Errors
     /// If the result does not match the call.
     pub fn accept(&mut self, result: &ChunkResult, payload: &[u8]) -> Result<(), String> {
+        self.accept_either(result, Some(payload))
+    }
+
+    /// Like [`accept`](Self::accept), for a finite result that the shard has written to its [`target`](Self::target).
+    ///
+    /// # Errors
+    /// If the result does not match the call.
+    pub fn accept_written(&mut self, result: &ChunkResult) -> Result<(), String> {
+        self.accept_either(result, None)
+    }
+
+    fn accept_either(&mut self, result: &ChunkResult, payload: Option<&[u8]>) -> Result<(), String> {
         let index = result.index;
         if result.call != self.call.id || self.has_result.get(index as usize) != Some(&false) {
             return Ok(());
         }
-        if payload.len() as u64 != result.payload_bytes() {
+        let written = || self.target(index).map(|parts| parts.iter().map(|part| part.len()).sum());
+        if payload.map(<[u8]>::len).or_else(written) != Some(result.payload_bytes() as usize) {
             return Err(format!("the result of chunk {index} has the wrong length"));
         }
-        let (mean, opaque) = payload.split_at(result.mean_bytes as usize);
+        let (mean, opaque) = payload.map(|payload| payload.split_at(result.mean_bytes as usize)).unzip();
+        let opaque = opaque.unwrap_or_default();
         if index == 0 {
             (self.gathered.signals, self.gathered.steps) = (result.signals, result.steps);
             self.node_peers.retain(|worker| result.opaque.iter().any(|(member, _)| member == worker));
@@ -423,9 +456,10 @@ impl<'a> Collective<'a> {
         }
         let tensor_index = self.tensor_index(index);
         if let Some(tensors) = &mut self.tensors {
-            tensor_index.map_or(Ok(()), |index| tensors.accept(index, result, payload, self.chunking))?;
+            let sent = tensor_index.zip(payload);
+            sent.map_or(Ok(()), |(index, payload)| tensors.accept(index, result, payload, self.chunking))?;
         } else if let Some(elements) = &mut self.elements {
-            elements.decode(index, result.is_finite.then_some(mean), self.codecs.pull)?;
+            mean.map_or(Ok(()), |mean| elements.decode(index, result.is_finite.then_some(mean)))?;
             if self.is_last(index) {
                 self.accept_notes(result, opaque);
             }

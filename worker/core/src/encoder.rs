@@ -15,17 +15,7 @@
 //! bitwise identical push.
 
 mod factored;
-
-fn slice_byte_ranges(codec: Codec, slices: &[SliceRange]) -> Vec<Range<usize>> {
-    let mut end = 0;
-    let bytes = |slice: &SliceRange| {
-        let begin = end;
-        end += slice.part.codec(codec).fixed_bytes(slice.part.elements).map_or(0, |bytes| bytes as usize);
-        begin..end
-    };
-    slices.iter().map(bytes).collect()
-}
-
+mod on_device;
 #[cfg(test)]
 mod tests;
 
@@ -46,6 +36,7 @@ use windlass_common::slice_map::{SliceMap, SliceRange};
 
 use crate::event::{AckPolicy, ResidualFeedback, ResidualVersion};
 use factored::FactoredSlices;
+pub use on_device::DevicePush;
 
 /// The encoded slices for one shard. The buffer is reused once it has no readers.
 pub type Payload = Arc<Vec<u8>>;
@@ -99,6 +90,8 @@ pub struct Encoder {
     pending_push: Option<(ClientId, Step)>,
     /// The client's new residual, which takes effect if the push in flight is committed.
     pending_residual: AlignedFloats,
+    /// The part of that push that a device has encoded.
+    pending_on_device: Option<DevicePush>,
     /// An unused residual buffer, retained for reuse.
     spare_residual: Option<AlignedFloats>,
 }
@@ -110,6 +103,8 @@ struct Residual {
     id: u64,
     /// The error for each model parameter, laid out like the flat gradient.
     values: AlignedFloats,
+    /// The push whose residual on a device takes the place of `values` for some variables.
+    on_device: Option<DevicePush>,
 }
 
 impl Encoder {
@@ -150,6 +145,7 @@ impl Encoder {
             last_residual_id: 0,
             pending_push: None,
             pending_residual,
+            pending_on_device: None,
             spare_residual: None,
         }
     }
@@ -207,8 +203,24 @@ impl Encoder {
         step: Step,
     ) -> (Vec<Payload>, Vec<bool>) {
         self.begin_push(client, step);
-        for range in &self.variables {
-            let is_omitted = is_zeroed(&gradient[range.clone()])
+        self.encode_others(gradient, (client, step), &[], true)
+    }
+
+    /// Encodes the variables of the push that has begun, except for those that `is_encoded`.
+    fn encode_others(
+        &mut self,
+        gradient: &mut [f32],
+        (client, step): (ClientId, Step),
+        is_encoded: &[bool],
+        omits_zeros: bool,
+    ) -> (Vec<Payload>, Vec<bool>) {
+        for (variable, range) in self.variables.iter().enumerate() {
+            if is_encoded.get(variable) == Some(&true) {
+                self.is_omitted.push(true);
+                continue;
+            }
+            let is_omitted = omits_zeros
+                && is_zeroed(&gradient[range.clone()])
                 && self
                     .residuals
                     .get(&client)
@@ -350,13 +362,23 @@ impl Encoder {
     }
 
     fn begin_push(&mut self, client: ClientId, step: Step) {
+        self.begin_push_on(None, client, step);
+        self.residuals.get_mut(&client).into_iter().for_each(Residual::download);
+    }
+
+    fn begin_push_on(&mut self, device: Option<DevicePush>, client: ClientId, step: Step) {
         self.is_omitted.clear();
         if !self.codec.is_biased() {
             return;
         }
-        self.pending_push = Some((client, step));
+        (self.pending_push, self.pending_on_device) = (Some((client, step)), device);
         self.in_flight_payloads.iter_mut().for_each(Vec::clear);
         self.restored_from_shards.remove(&client);
+        self.return_to_step(client, step);
+    }
+
+    /// Gives a client the residual that its push for this step starts from.
+    fn return_to_step(&mut self, client: ClientId, step: Step) {
         // A push for a later step implies that all earlier rounds have closed.
         for (_, (_, residual)) in self.pre_round_residuals.extract_if(.., |_, (round, _)| *round < step) {
             self.spare_residual = residual.map(|residual| residual.values).or(self.spare_residual.take());
@@ -438,6 +460,7 @@ impl Encoder {
                 // Taking the payloads ensures that duplicate feedback has no effect.
                 for (slices, payload) in std::mem::take(&mut self.in_flight_payloads[shard]) {
                     self.return_to_residual(shard, slices, &payload);
+                    self.return_device_slices(shard);
                 }
             }
             ResidualFeedback::Unused { .. } => {}
@@ -478,7 +501,8 @@ impl Encoder {
     fn commit_residual(&mut self, client: ClientId, step: Step) {
         self.last_residual_id += 1;
         let values = std::mem::take(&mut self.pending_residual);
-        let before = self.residuals.insert(client, Residual { id: self.last_residual_id, values });
+        let on_device = self.pending_on_device.take();
+        let before = self.residuals.insert(client, Residual { id: self.last_residual_id, values, on_device });
         if self.retains_pre_round_residuals {
             self.pre_round_residuals.insert(client, (step, before));
         } else if let Some(before) = before {
@@ -507,7 +531,7 @@ impl Encoder {
         }
         self.last_residual_id += 1;
         let id = self.last_residual_id;
-        let zeros = || Residual { id, values: AlignedFloats::zeros(self.parameter_count) };
+        let zeros = || Residual { id, values: AlignedFloats::zeros(self.parameter_count), on_device: None };
         let residual = self.residuals.entry(client).or_insert_with(zeros);
         let mut rest = values;
         for SliceRange { flat, .. } in self.slice_map.shard_slices(shard) {
@@ -534,6 +558,8 @@ impl Encoder {
         if all {
             self.exported_residual_ids[shard].clear();
         }
+        let earlier = self.pre_round_residuals.values_mut().filter_map(|(_, before)| before.as_mut());
+        self.residuals.values_mut().chain(earlier).for_each(Residual::download);
         let mut exported = Vec::new();
         for (&client, residual) in &self.residuals {
             if self.restored_from_shards.get(&client).is_some_and(|shards| !shards.contains(&shard)) {
@@ -543,7 +569,7 @@ impl Encoder {
                 (ResidualVersion::Before(step), Some((pushed, before))) if *pushed >= step => before.as_ref(),
                 _ => Some(residual),
             };
-            let Some(Residual { id, values }) = selected else { continue };
+            let Some(Residual { id, values, .. }) = selected else { continue };
             if self.exported_residual_ids[shard].insert(client, *id) == Some(*id) {
                 continue;
             }
@@ -557,4 +583,14 @@ impl Encoder {
         }
         exported
     }
+}
+
+fn slice_byte_ranges(codec: Codec, slices: &[SliceRange]) -> Vec<Range<usize>> {
+    let mut end = 0;
+    let bytes = |slice: &SliceRange| {
+        let begin = end;
+        end += slice.part.codec(codec).fixed_bytes(slice.part.elements).map_or(0, |bytes| bytes as usize);
+        begin..end
+    };
+    slices.iter().map(bytes).collect()
 }

@@ -17,6 +17,7 @@
 //! when the previous push was made.
 
 pub mod collective;
+pub mod device;
 mod encoder;
 mod event;
 #[cfg(test)]
@@ -27,7 +28,7 @@ use std::cmp::Ordering;
 use windlass_common::ids::{ClientId, Lineage, Sequence, Step, Version};
 use windlass_common::wire::{Outcome, ResumePoint};
 
-pub use encoder::{Encoder, Payload};
+pub use encoder::{DevicePush, Encoder, Payload};
 pub use event::{
     AckPolicy, Effect, Event, Pull, Push, PushResult, Reply, ResidualFeedback, ResidualVersion, Work,
 };

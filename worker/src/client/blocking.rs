@@ -8,6 +8,7 @@
 //! A background exchange owns the underlying `Client`, so the next request first waits for that exchange to
 //! finish. Only the process that joined the run can use the client, not a forked child.
 
+mod device;
 mod in_place;
 mod rows;
 mod script;
@@ -37,6 +38,7 @@ use windlass_common::wire::WorkerReport;
 pub use in_place::InPlaceReduce;
 pub use script::BlockingGroup;
 
+use super::device::DeviceVariables;
 use super::error::ClientError;
 use super::gradient_buffers::Gradient;
 use super::io_driver::IoDriver;
@@ -297,16 +299,25 @@ impl BlockingClient {
         self.push_pull_input(PushInput::Gradient(gradient), work, parameters)
     }
 
-    /// The blocking version of [`Client::push_pull_input`].
+    /// Like [`push_pull`](Self::push_pull), but accepts any kind of `PushInput`.
     pub(crate) fn push_pull_input(
         &mut self,
         pushed: PushInput,
         work: Work,
         parameters: &mut [f32],
     ) -> Result<Next, ClientError> {
+        self.push_pull_into(pushed, work, (parameters, None))
+    }
+
+    fn push_pull_into(
+        &mut self,
+        pushed: PushInput,
+        work: Work,
+        destination: (&mut [f32], Option<&mut DeviceVariables>),
+    ) -> Result<Next, ClientError> {
         let inner = reclaim_client(&mut self.slot, &self.driver)?;
         let next =
-            self.driver.drive(inner.interrupt.race(inner.client.push_pull_input(pushed, work, parameters)));
+            self.driver.drive(inner.interrupt.race(inner.client.push_pull_input(pushed, work, destination)));
         self.refresh_assignment();
         next
     }
@@ -355,7 +366,7 @@ impl BlockingClient {
         self.push_pull_until_counted(
             |client| client.concat_gradient(gradient).map(PushInput::Gradient),
             (work, learning_rate),
-            parameters,
+            (parameters, None),
         )
     }
 
@@ -377,7 +388,7 @@ impl BlockingClient {
             return self.push_pull_until_counted(
                 |_| Ok(PushInput::Shared(gradient.to_vec())),
                 work,
-                parameters,
+                (parameters, None),
             );
         }
         let floats = gradient.iter().filter(|piece| !piece.is_empty()).map(|piece| cast_slice(piece));
@@ -388,7 +399,7 @@ impl BlockingClient {
         &mut self,
         gradient: impl Fn(&mut Self) -> Result<PushInput, ClientError>,
         (work, learning_rate): (Work, Option<f32>),
-        parameters: &mut [f32],
+        (parameters, mut device): (&mut [f32], Option<&mut DeviceVariables>),
     ) -> Result<Next, ClientError> {
         self.client()?.set_rate(learning_rate);
         let rows = Arc::clone(&self.client()?.attached_rows);
@@ -397,7 +408,7 @@ impl BlockingClient {
             self.client()?.attached_rows = Arc::clone(&rows);
             self.client()?.attached_metrics.clone_from(&metrics);
             let (pushed, step) = (gradient(self)?, self.client()?.core.pulled_step());
-            match self.push_pull_input(pushed, work, parameters)? {
+            match self.push_pull_into(pushed, work, (parameters, device.as_deref_mut()))? {
                 Next::Step(next) if next == step => self.client()?.core.repeat_push(),
                 next => return Ok(next),
             }

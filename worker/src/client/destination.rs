@@ -3,14 +3,15 @@
 use windlass_common::slice_map::{SliceBuffer, SliceMap, SliceRange};
 use windlass_transport::Pool;
 
+use super::device::{DeviceVariables, SliceDestination};
 use super::streaming::{ParameterChunk, ParameterSender};
 
 /// The destination of the parameters pulled from one shard.
 #[derive(Debug)]
 pub(crate) enum ShardDestination<'a> {
     /// Writes the parameters directly into the caller's buffer. The list is empty if no parameters are
-    /// requested.
-    Buffers(Vec<SliceBuffer<'a>>),
+    /// requested. The second list names other places for some slices, unless it is empty.
+    Buffers(Vec<SliceBuffer<'a>>, Vec<SliceDestination<'a>>),
     /// Sends each slice to a consumer as soon as it arrives.
     Stream { parts: &'a [SliceRange], pool: &'a Pool, sender: &'a ParameterSender },
 }
@@ -19,7 +20,8 @@ pub(crate) enum ShardDestination<'a> {
 #[derive(Debug)]
 pub(super) enum PullDestination<'a> {
     Discard,
-    Buffer(&'a mut [f32]),
+    /// The flat buffer, and the variables that a device decodes instead.
+    Buffer(&'a mut [f32], Option<&'a mut DeviceVariables>),
     Stream(&'a ParameterSender),
 }
 
@@ -32,9 +34,12 @@ impl PullDestination<'_> {
         shards: usize,
     ) -> Vec<ShardDestination<'b>> {
         match self {
-            Self::Discard => (0..shards).map(|_| ShardDestination::Buffers(Vec::new())).collect(),
-            Self::Buffer(parameters) => {
-                slice_map.split(parameters).into_iter().map(ShardDestination::Buffers).collect()
+            Self::Discard => (0..shards).map(|_| ShardDestination::Buffers(Vec::new(), Vec::new())).collect(),
+            Self::Buffer(parameters, device) => {
+                let mut others = device.iter_mut().flat_map(|device| device.split());
+                let for_shard =
+                    |buffers| ShardDestination::Buffers(buffers, others.next().unwrap_or_default());
+                slice_map.split(parameters).into_iter().map(for_shard).collect()
             }
             Self::Stream(sender) => {
                 let for_shard =

@@ -1,15 +1,18 @@
 //! Encodes a client's pushes and records the encoding time.
 
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Instant;
 
+use bytemuck::cast_slice;
 use bytes::Bytes;
 use windlass_common::codec::Codec;
 use windlass_common::codec::factors::FactoredGradient;
 use windlass_common::ids::ClientId;
-use windlass_common::kernels::floats::is_zeroed;
+use windlass_common::kernels::floats::{copy_sparse, is_zeroed};
+use windlass_common::slice_map::SliceRange;
 use windlass_transport::bytes_of;
-use windlass_worker_core::Work;
+use windlass_worker_core::{DevicePush, Work};
 
 use super::Client;
 use super::gradient_buffers::Gradient;
@@ -64,6 +67,49 @@ impl Client {
             None if omits_zeros => self.share_gradient(&[bytes_of(gradient)]),
             None => OutgoingPush::Complete(PushPayload::zero_copy(gradient, &self.slice_map)),
         }
+    }
+
+    /// Completes a push of which a device has encoded some variables. Those that are sent as `f32` are not copied.
+    pub(super) fn encode_beside_device(
+        &mut self,
+        floats: &Bytes,
+        push: DevicePush,
+        work: Work,
+    ) -> OutgoingPush {
+        let (started, codec, omits_zeros) =
+            (Instant::now(), self.plan().codecs.push, self.omits_zero_variables());
+        let (values, on_device) = (cast_slice::<u8, f32>(floats), Arc::clone(&push.variables));
+        let (mut gradient, mut is_encoded) = (self.gradient(), Vec::new());
+        for (range, planes) in self.layout.ranges().zip(&*on_device) {
+            let is_raw = self
+                .slice_map
+                .overlapping(range.clone())
+                .all(|(slice, _)| slice.part.codec(codec) == Codec::F32);
+            is_encoded
+                .push(planes.is_some() || is_raw && !(omits_zeros && is_zeroed(&values[range.clone()])));
+            if is_encoded.last() == Some(&false) {
+                copy_sparse(&mut gradient[range.clone()], &values[range]);
+            }
+        }
+        let moment = (work.client, self.core.step());
+        let (payloads, is_omitted) =
+            self.encoder.encode_beside_device(&mut gradient, moment, (push, &is_encoded), omits_zeros);
+        drop(self.gradient_pool.lend(gradient));
+        let planes_of = |SliceRange { part, variable, start, flat, .. }: &SliceRange| match &on_device
+            [variable.index()]
+        {
+            Some([scales, codes]) => {
+                let [of_scales, of_codes] =
+                    part.codec(codec).plane_ranges(*start as usize..*start as usize + flat.len());
+                Some([scales.slice(of_scales), codes.slice(of_codes)])
+            }
+            None => is_encoded[variable.index()]
+                .then(|| [Bytes::new(), floats.slice(4 * flat.start..4 * flat.end)]),
+        };
+        let payload =
+            PushPayload::encoded(payloads).omitting(is_omitted).appending(&self.slice_map, planes_of);
+        self.record_encode_time(started);
+        OutgoingPush::Complete(payload)
     }
 
     /// Prepares a push of an `f32` gradient that is stored in several byte buffers, without copying it.

@@ -57,6 +57,7 @@ impl Client {
                 *payload = masking.withhold(payload, &self.session.plan, &self.layout, &self.slice_map);
             }
         }
+        self.follow_destination(&mut destination);
         let mut effects = Vec::new();
         self.timing.held_time = HeldTime::default();
         self.timeline.begin_exchange(Instant::now());
@@ -83,6 +84,7 @@ impl Client {
                 Ok(None) if self.core.is_busy() => {}
                 Ok(next) => {
                     let step = self.core.step();
+                    self.has_destination_moved &= matches!(destination, PullDestination::Discard);
                     self.timeline.end_exchange(
                         Instant::now(),
                         CompletedExchange { pushed, held: self.timing.held_time.0, next_step: step },
@@ -103,6 +105,18 @@ impl Client {
                 }
                 Err(error) => return Err(error),
             }
+        }
+    }
+
+    /// Planes and the buffer on the host do not follow each other, so a pull into the other cannot build on the last.
+    fn follow_destination(&mut self, destination: &mut PullDestination<'_>) {
+        let PullDestination::Buffer(parameters, device) = destination else { return };
+        let device = device.as_mut().filter(|device| device.has_planes());
+        let id = device.as_ref().map(|device| device.id);
+        if std::mem::replace(&mut self.pulled_planes, id) != id {
+            self.has_destination_moved = true;
+            self.shard_streams.iter_mut().for_each(|stream| stream.split().1.forget_encoded());
+            device.into_iter().for_each(|device| device.fill_planes(parameters));
         }
     }
 
@@ -162,6 +176,7 @@ impl Client {
         let shard_destinations =
             destination.split_by_shard(&self.slice_map, &self.pool, self.shard_streams.len());
         let (envelope, watch) = (self.session.envelope, &self.watch);
+        let has_moved = self.has_destination_moved;
         let is_site = self.session.plan.study.is_some();
         let has_deadline = is_site
             && matches!(&self.session.plan.mode, Mode::Fedavg(fedavg) if fedavg.deadline_ms.is_some());
@@ -208,8 +223,13 @@ impl Client {
                     let parts = self.slice_map.shard_slices(shard);
                     let all = parts.iter().map(|slice| slice.flat.len()).sum();
                     let (core, encoder, residual_senders) = (&core, &encoder, Arc::clone(&residual_senders));
-                    let pull =
-                        pull.map(|pull| (pull, matches!(shard_destination, ShardDestination::Buffers(_))));
+                    let pull = pull.map(|pull| {
+                        let cached_version = pull.cached_version.filter(|_| !has_moved);
+                        (
+                            Pull { cached_version, ..pull },
+                            matches!(shard_destination, ShardDestination::Buffers(..)),
+                        )
+                    });
                     async move {
                         stream.announce_constants(envelope).await?;
                         if push.is_some()
@@ -223,6 +243,9 @@ impl Client {
                                 stream.request_streamed(envelope, parts, push, pull, &mut slices).await?;
                             }
                             (push, _) => {
+                                if pull.is_some() {
+                                    stream.lend_destination(parts, &shard_destination);
+                                }
                                 stream.request(envelope, parts, push.zip(outgoing), pull).await?;
                             }
                         }

@@ -7,6 +7,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use futures_util::future::{try_join, try_join_all};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -14,15 +15,16 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use windlass_common::ids::{GroupId, ShardId, Step, WorkerId};
 use windlass_common::plan::Plan;
 use windlass_common::wire::{
-    self, Body, CHUNK_BYTES_MAX, CallId, NOTE_BYTES_MAX, TAG_BYTES_MAX, WEIGHT_RANGE,
+    self, Body, CHUNK_BYTES_MAX, CallId, Chunk, NOTE_BYTES_MAX, TAG_BYTES_MAX, WEIGHT_RANGE,
 };
+use windlass_transport::{ArenaRange, Loan};
 use windlass_worker_core::collective::{
-    CallContext, Chunking, Collective, Compressor, Gathered, Piece, Reduce, Tensors,
+    CallContext, Chunking, Collective, Compressor, Gathered, InPlace, Piece, Reduce, Tensors,
 };
 
 use super::control_stream::summarize;
 use super::error::ClientError;
-use super::route::{CallStream, ShardRouter};
+use super::route::{CallSender, CallStream, ShardRouter};
 use super::run_watch::RunWatch;
 use super::timing::HeldTime;
 
@@ -88,6 +90,15 @@ pub(super) struct GroupCalls {
     streams: Vec<ShardCallStreams>,
     /// How long a call may wait for another member, if the caller has set a limit.
     timeout: Option<Duration>,
+    lent: Mutex<LentTargets>,
+}
+
+/// The caller's memory that the shards may write the results of the current call to.
+#[derive(Debug, Default)]
+struct LentTargets {
+    loan: Loan,
+    /// The streams on which not every chunk has been answered.
+    open_streams: usize,
 }
 
 /// The streams that carry collective calls to one shard.
@@ -111,8 +122,10 @@ impl Group {
             plan.cluster.shards_per_server,
             route.round_trip,
         );
-        let (next_call_id, step, streams, timeout) = Default::default();
-        Self { calls: GroupCalls { group, route, watch, chunking, next_call_id, step, streams, timeout } }
+        let (next_call_id, step, streams, timeout, lent) = Default::default();
+        Self {
+            calls: GroupCalls { group, route, watch, chunking, next_call_id, step, streams, timeout, lent },
+        }
     }
 
     /// Makes later calls fail if they wait for a member for this long.
@@ -120,28 +133,29 @@ impl Group {
         self.calls.timeout = timeout;
     }
 
-    /// Writes the weighted mean of the members' elements to `out`, summed in rank order, and returns the
-    /// members' notes. `compressor` holds the codec state for these gradients. `tag` describes what the
-    /// caller is doing, as a phrase that completes "worker 1 is ...".
+    /// Overwrites gradients with the members' weighted mean, summed in rank order. `compressor` holds the codec
+    /// state for these gradients. `tag` describes what the caller is doing, as a phrase that completes "worker 1 is ...".
     ///
     /// # Errors
     /// If the input exceeds a limit, the members' calls differ, a member has left, or the run has ended.
-    pub async fn reduce(
+    pub async fn reduce_in_place(
         &mut self,
-        input: Reduce<'_>,
-        out: &mut [f32],
+        (input, pieces): (InPlace, Vec<Piece>),
         compressor: &mut Compressor,
         tag: &str,
     ) -> Result<Gathered, ClientError> {
-        let context = self.calls.begin_reduce(&input, out.len(), tag)?;
-        self.run(Collective::reduce(context, input, out, compressor)).await
+        let mut call =
+            Collective::reduce_in_place(self.calls.begin_weighted(input.weight, tag)?, input, compressor);
+        let mut inputs = pieces.into_iter().map(ReduceInput::Piece).chain([ReduceInput::Note(Vec::new())]);
+        inputs.try_for_each(|input| input.supply_to(&mut call))?;
+        self.run(call).await
     }
 
     /// Sends every member's bytes to the receivers; `None` is all members. In a group of two, this is a
     /// point-to-point message.
     ///
     /// # Errors
-    /// As [`reduce`](Self::reduce).
+    /// As [`reduce_in_place`](Self::reduce_in_place).
     pub async fn gather(
         &mut self,
         bytes: &[u8],
@@ -155,7 +169,7 @@ impl Group {
     /// Reduces or copies tensors, with the result going to the receivers; `None` is all members.
     ///
     /// # Errors
-    /// As [`reduce`](Self::reduce).
+    /// As [`reduce_in_place`](Self::reduce_in_place).
     pub async fn exchange(
         &mut self,
         tensors: Tensors<'_>,
@@ -170,7 +184,9 @@ impl Group {
 
     async fn run(&mut self, mut call: Collective<'_>) -> Result<Gathered, ClientError> {
         let started = Instant::now();
-        let held = self.calls.run(&mut call, None).await.map_err(|error| self.calls.watch.explain(error))?;
+        let held = self.calls.run(&mut call, None).await;
+        self.calls.end_loan();
+        let held = held.map_err(|error| self.calls.watch.explain(error))?;
         *self.calls.watch.group_hold.lock() += held.since(started);
         // Close the streams, because a connection allows a limited number of them and a worker may have any
         // number of groups.
@@ -262,6 +278,14 @@ impl GroupCalls {
         })
     }
 
+    /// Takes the caller's memory back after a call. Until then, a late result would only repeat what is there.
+    pub(super) fn end_loan(&mut self) {
+        let LentTargets { mut loan, open_streams } = std::mem::take(self.lent.get_mut());
+        if open_streams == 0 {
+            loan.settle();
+        }
+    }
+
     /// Exchanges all chunks of a call. Returns how long the first one waited for the other members.
     pub(super) async fn run(
         &mut self,
@@ -281,6 +305,7 @@ impl GroupCalls {
                 call: &call,
                 end,
                 held: &held,
+                lent: &self.lent,
                 input_ready: &supplied,
             };
             let awaited = (0..).map(ShardId).zip(&mut streams).filter(|(shard, _)| exchange.awaits(*shard));
@@ -311,6 +336,7 @@ struct ChunkExchange<'a, 'b, 'c> {
     end: u32,
     /// How long the call's first chunk waited on its shard for the other members.
     held: &'a Mutex<HeldTime>,
+    lent: &'a Mutex<LentTargets>,
     /// Wakes the streams when the call has been given more of its input.
     input_ready: &'a Notify,
 }
@@ -386,6 +412,7 @@ impl ChunkExchange<'_, '_, '_> {
         summands: Option<&[WorkerId]>,
     ) -> Result<(), ClientError> {
         let (CallStream { requests, replies }, sent, answered) = (stream, Notify::new(), Notify::new());
+        self.lent.lock().open_streams += 1;
         let receiving = async {
             let mut buffer = Vec::new();
             while self.awaits(shard) {
@@ -406,7 +433,10 @@ impl ChunkExchange<'_, '_, '_> {
                 if result.index == 0 {
                     *self.held.lock() = HeldTime::ending_now(result.held_us);
                 }
-                let accept = |payload: &[u8]| self.call.lock().accept(&result, payload);
+                let accept = |payload: Option<&[u8]>| match payload {
+                    Some(payload) => self.call.lock().accept(&result, payload),
+                    None => self.call.lock().accept_written(&result),
+                };
                 let accepted =
                     replies.with_payload(result.payload_bytes() as usize, &mut buffer, accept).await?;
                 accepted.map_err(|what| ClientError::protocol(shard, what))?;
@@ -417,12 +447,7 @@ impl ChunkExchange<'_, '_, '_> {
         };
         let sending = async {
             while self.awaits(shard) {
-                let next = self
-                    .call
-                    .lock()
-                    .next_chunk(shard, self.end)
-                    .map(|(chunk, parts)| (Box::new(chunk), requests.stage(&parts)));
-                match next {
+                match self.stage_next(shard, requests) {
                     Some((chunk, payload)) => {
                         sent.notify_one();
                         let body = match summands {
@@ -439,6 +464,22 @@ impl ChunkExchange<'_, '_, '_> {
             }
             Ok(())
         };
-        try_join(receiving, sending).await.map(drop)
+        try_join(receiving, sending).await?;
+        self.lent.lock().open_streams -= 1;
+        Ok(())
+    }
+
+    /// Returns the shard's next chunk and its payload. What is in an arena is lent instead of copied.
+    fn stage_next(&self, shard: ShardId, requests: &mut CallSender) -> Option<(Box<Chunk>, Bytes)> {
+        let (mut call, sender) = (self.call.lock(), &mut requests.sender);
+        let (chunk, parts) = call.next_chunk(shard, self.end)?;
+        let payload =
+            if sender.lend_sources(parts.iter().copied()) { Bytes::new() } else { sender.stage(&parts) };
+        if let Some(Ok([target])) =
+            call.target(chunk.index).and_then(ArenaRange::joined).map(<[_; 1]>::try_from)
+        {
+            sender.lend_targets(&[Some(target)], &mut self.lent.lock().loan);
+        }
+        Some((Box::new(chunk), payload))
     }
 }

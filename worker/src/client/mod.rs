@@ -12,6 +12,7 @@ mod blocking;
 mod constants;
 pub(crate) mod control_stream;
 mod destination;
+mod device;
 mod encoding;
 mod error;
 mod exchange;
@@ -61,16 +62,19 @@ use windlass_common::slice_map::SliceMap;
 use windlass_common::wire::{
     self, Body, ControlRequest, OnFinished, Reject, RowGradients, WorkerReport, check_metrics,
 };
+pub use windlass_transport::Arena;
 use windlass_transport::{
     CongestionControl, Connection, ConnectionStats, Endpoint, Identity, IdentityError, LanePolicy, Limits,
     Pool, Role,
 };
+pub use windlass_worker_core::device::{CarriedResidual, DeviceFloats, Memory};
 use windlass_worker_core::{AckPolicy, Encoder, Event, Worker};
 pub use windlass_worker_core::{PushResult, Work};
 
 pub use windlass_worker_core::collective::{Compressor, Gathered, InPlace, Piece, Reduce, Tensors};
 
 pub use blocking::{BlockingClient, BlockingGroup, InPlaceReduce};
+pub use device::{DeviceVariables, PulledVariable};
 pub use error::ClientError;
 pub use gradient_buffers::Gradient;
 pub use group::Group;
@@ -175,6 +179,10 @@ pub struct Client {
     connections: Vec<Connection>,
     /// The streams for pushes and pulls, indexed by shard.
     shard_streams: Vec<ShardStream>,
+    /// The `DeviceVariables` to whose planes the latest pull has written, if any.
+    pulled_planes: Option<u64>,
+    /// Whether the next pull has to be complete, because the previous one has gone elsewhere.
+    has_destination_moved: bool,
     /// The streams of earlier lookups, by shard.
     lookup_streams: Vec<Option<CallStream>>,
     /// The row gradients of the next push, by shard.
@@ -330,6 +338,8 @@ impl Client {
                 local_examples: Arc::default(),
                 connections,
                 shard_streams,
+                pulled_planes: None,
+                has_destination_moved: false,
                 lookup_streams: Vec::new(),
                 attached_rows: Arc::default(),
                 attached_metrics: Vec::new(),
@@ -433,7 +443,7 @@ impl Client {
     /// # Errors
     /// If the run has ended, a server is permanently lost, or the buffer has the wrong length.
     pub async fn pull(&mut self, parameters: &mut [f32]) -> Result<Next, ClientError> {
-        self.exchange(Event::Pull, None, Some(parameters)).await
+        self.exchange(Event::Pull, None, PullDestination::Buffer(parameters, None)).await
     }
 
     /// Pushes a gradient, and resolves when every shard has acknowledged it. In modes that hold pushes until
@@ -443,7 +453,12 @@ impl Client {
     /// # Errors
     /// See [`pull`](Self::pull).
     pub async fn push(&mut self, gradient: Gradient, work: Work) -> Result<PushResult, ClientError> {
-        self.exchange(Event::Push { work, pull: false }, Some(PushInput::Gradient(gradient)), None).await?;
+        self.exchange(
+            Event::Push { work, pull: false },
+            Some(PushInput::Gradient(gradient)),
+            PullDestination::Discard,
+        )
+        .await?;
         Ok(self.last_push_result)
     }
 
@@ -458,7 +473,7 @@ impl Client {
         work: Work,
         parameters: &mut [f32],
     ) -> Result<Next, ClientError> {
-        self.push_pull_input(PushInput::Gradient(gradient), work, parameters).await
+        self.push_pull_input(PushInput::Gradient(gradient), work, (parameters, None)).await
     }
 
     /// Reports that this worker has finished training, and pulls the final parameters once all workers have
@@ -489,7 +504,10 @@ impl Client {
             {
                 return Err(error);
             }
-            match self.exchange(Event::PullFinal, None, parameters.as_deref_mut()).await? {
+            let into = parameters
+                .as_deref_mut()
+                .map_or(PullDestination::Discard, |own| PullDestination::Buffer(own, None));
+            match self.exchange(Event::PullFinal, None, into).await? {
                 // After a recovery, this reply only confirms that training is still over, so request the
                 // final parameters again.
                 Next::Finished if !self.core.is_done() => {}
@@ -621,10 +639,10 @@ impl Client {
         &mut self,
         event: Event,
         gradient: Option<PushInput>,
-        parameters: Option<&mut [f32]>,
+        destination: PullDestination<'_>,
     ) -> Result<Next, ClientError> {
         let (started, encoded) = (Instant::now(), self.timing.encode_time);
-        let next = self.exchange_untimed(event, gradient, parameters).await;
+        let next = self.exchange_untimed(event, gradient, destination).await;
         // The wait for the final result is not part of the worker's training time.
         if !self.core.is_done() {
             self.timing.record_exchange(started, encoded);
@@ -636,32 +654,32 @@ impl Client {
         &mut self,
         event: Event,
         gradient: Option<PushInput>,
-        parameters: Option<&mut [f32]>,
+        destination: PullDestination<'_>,
     ) -> Result<Next, ClientError> {
         match &gradient {
             Some(PushInput::Gradient(gradient)) => self.check_length(gradient.len())?,
             Some(PushInput::Shared(pieces)) => {
                 self.check_length(pieces.iter().map(|piece| piece.len() / 4).sum())?
             }
-            Some(PushInput::Encoded) | None => {}
+            Some(PushInput::Encoded | PushInput::Device(..)) | None => {}
         }
-        parameters.iter().try_for_each(|parameters| self.check_length(parameters.len()))?;
+        if let PullDestination::Buffer(parameters, _) = &destination {
+            self.check_length(parameters.len())?;
+        }
         let outgoing_push = match (gradient, &event) {
             (Some(PushInput::Gradient(gradient)), Event::Push { work, .. }) => {
                 self.encode_gradient(gradient, *work)
             }
             (Some(PushInput::Shared(pieces)), Event::Push { .. }) => self.share_gradient(&pieces),
+            (Some(PushInput::Device(floats, push)), Event::Push { work, .. }) => {
+                self.encode_beside_device(&floats, push, *work)
+            }
             (Some(PushInput::Encoded), Event::Push { .. }) => {
                 OutgoingPush::Complete(PushPayload::encoded(self.encoder.end_parts()))
             }
             _ => OutgoingPush::Nothing,
         };
-        self.exchange_with_retries(
-            event,
-            outgoing_push,
-            parameters.map_or(PullDestination::Discard, PullDestination::Buffer),
-        )
-        .await
+        self.exchange_with_retries(event, outgoing_push, destination).await
     }
 
     /// Like [`push_pull`](Self::push_pull), but accepts any kind of `PushInput`.
@@ -669,9 +687,14 @@ impl Client {
         &mut self,
         pushed: PushInput,
         work: Work,
-        parameters: &mut [f32],
+        (parameters, device): (&mut [f32], Option<&mut DeviceVariables>),
     ) -> Result<Next, ClientError> {
-        self.exchange(Event::Push { work, pull: true }, Some(pushed), Some(parameters)).await
+        self.exchange(
+            Event::Push { work, pull: true },
+            Some(pushed),
+            PullDestination::Buffer(parameters, device),
+        )
+        .await
     }
 
     /// Pushes a gradient in chunks as it is computed, and forwards the next step's parameters to
@@ -739,7 +762,13 @@ impl Client {
     ) -> Result<Next, ClientError> {
         let encoding = self.timing.encode_time;
         let pushed = Some(PushInput::Gradient(gradient));
-        let next = self.exchange_untimed(Event::Push { work, pull: true }, pushed, Some(parameters)).await;
+        let next = self
+            .exchange_untimed(
+                Event::Push { work, pull: true },
+                pushed,
+                PullDestination::Buffer(parameters, None),
+            )
+            .await;
         self.timing.encode_time = encoding;
         next
     }

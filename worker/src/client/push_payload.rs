@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytemuck::cast_slice_mut;
 use bytes::Bytes;
+use windlass_common::codec::Planes;
 use windlass_common::kernels::floats::AlignedFloats;
 use windlass_common::slice_map::{SliceMap, SliceRange};
 use windlass_common::wire::PayloadSlice;
@@ -19,6 +20,8 @@ pub(crate) struct PushPayload {
     payloads: Vec<Vec<Bytes>>,
     /// Which variables the payloads lack; empty if they have all.
     is_omitted: Vec<bool>,
+    /// The slices of each shard's payload, if they are not in the shard's order.
+    order: Option<Vec<Vec<PayloadSlice>>>,
     /// Under secure aggregation, the rough norm that is sent instead of any payload.
     pub(super) withheld_norm: Option<f64>,
 }
@@ -48,6 +51,7 @@ impl PushPayload {
         Self {
             payloads: (0..slice_map.shards()).map(shard_payload).collect(),
             is_omitted,
+            order: None,
             withheld_norm: None,
         }
     }
@@ -60,7 +64,7 @@ impl PushPayload {
 
     /// Wraps separately encoded slices, listed in order for each shard.
     pub(crate) fn from_slices(payloads: Vec<Vec<Bytes>>) -> Self {
-        Self { payloads, is_omitted: Vec::new(), withheld_norm: None }
+        Self { payloads, is_omitted: Vec::new(), order: None, withheld_norm: None }
     }
 
     /// Stands in for an update that secure aggregation will ask for.
@@ -89,8 +93,31 @@ impl PushPayload {
         Self { is_omitted, ..self }
     }
 
+    /// Appends to each shard's payload the slices for which there are planes, which it has lacked so far.
+    pub(super) fn appending(
+        mut self,
+        slice_map: &SliceMap,
+        planes_of: impl Fn(&SliceRange) -> Option<Planes<Bytes>>,
+    ) -> Self {
+        let mut order = Vec::new();
+        for shard in 0..slice_map.shards() {
+            let mut parts = self.parts(shard, slice_map.shard_slices(shard));
+            for (slice, planes) in
+                slice_map.shard_slices(shard).iter().filter_map(|own| Some((own, planes_of(own)?)))
+            {
+                parts.push(slice.part);
+                self.payloads[shard].extend(planes);
+            }
+            order.push(parts);
+        }
+        Self { order: Some(order), ..self }
+    }
+
     /// Lists those of a shard's slices that its payload has.
-    pub(crate) fn parts(&self, slices: &[SliceRange]) -> Vec<PayloadSlice> {
+    pub(crate) fn parts(&self, shard: usize, slices: &[SliceRange]) -> Vec<PayloadSlice> {
+        if let Some(order) = &self.order {
+            return order[shard].clone();
+        }
         let mut parts = Vec::with_capacity(slices.len());
         parts.extend(slices.iter().filter(|slice| is_sent(&self.is_omitted, slice)).map(|slice| slice.part));
         parts

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use windlass_common::ids::Step;
+use windlass_worker_core::DevicePush;
 
 use super::gradient_buffers::Gradient;
 
@@ -11,6 +12,8 @@ pub(crate) enum PushInput {
     Gradient(Gradient),
     /// An `f32` gradient in shared byte buffers, which are sent without copying.
     Shared(Vec<Bytes>),
+    /// An `f32` gradient in one such buffer, except for the variables that a device has encoded.
+    Device(Bytes, DevicePush),
     /// A gradient that has already been passed to the encoder, part by part.
     Encoded,
 }

@@ -72,7 +72,7 @@ pub(super) struct CallSender {
     /// The header fields sent with every message, such as the worker ID and lineage.
     envelope: Envelope,
     stamps: Arc<Stamps>,
-    sender: FrameSender,
+    pub(super) sender: FrameSender,
     /// Whether the run uses secure aggregation, so that the stream may only fetch.
     is_secure: bool,
     /// Scratch space for encoding message headers.
@@ -254,11 +254,6 @@ impl CallStream {
 }
 
 impl CallSender {
-    /// Copies the payload of the next request. See [`FrameSender::stage`].
-    pub(super) fn stage(&mut self, parts: &[&[u8]]) -> Bytes {
-        self.sender.stage(parts)
-    }
-
     pub(super) async fn send(&mut self, body: Body, payload: Option<Bytes>) -> Result<(), ClientError> {
         self.encode(body)?;
         self.sender.send(&self.buffer, payload).await.map_err(|error| ClientError::lost(self.shard, error))
@@ -302,17 +297,18 @@ impl CallReceiver {
         }
     }
 
-    /// Passes a reply's payload to `consume`. See [`FrameReceiver::with_payload`].
+    /// Passes a reply's payload to `consume`, or `None` if the shard has written it to its target. See [`FrameReceiver::with_payload`].
     pub(super) async fn with_payload<T>(
         &mut self,
         bytes: usize,
         buffer: &mut Vec<u8>,
-        consume: impl FnOnce(&[u8]) -> T,
+        consume: impl FnOnce(Option<&[u8]>) -> T,
     ) -> Result<T, ClientError> {
-        self.receiver
-            .with_payload(bytes, buffer, consume)
-            .await
-            .map_err(|error| ClientError::lost(self.shard, error))
+        let consumed = match self.receiver.is_in_targets() {
+            true => self.receiver.skip_payload(bytes).await.map(|()| consume(None)),
+            false => self.receiver.with_payload(bytes, buffer, |payload| consume(Some(payload))).await,
+        };
+        consumed.map_err(|error| ClientError::lost(self.shard, error))
     }
 
     /// Reads the next bytes of a reply's payload.

@@ -13,6 +13,7 @@ use windlass_common::wire::{
 };
 use windlass_worker_core::ResidualFeedback;
 use windlass_worker_core::collective::{Collective, Compressor, Gathered, InPlace, Reduce};
+use windlass_worker_core::device::CarriedResidual;
 
 use super::control_stream::COORDINATOR;
 use super::error::ClientError;
@@ -48,11 +49,11 @@ impl Client {
         Ok(Group::new(group, self.plan(), Arc::clone(&self.route), Arc::clone(&self.watch)))
     }
 
-    /// Runs [`Group::reduce`] in the group of all workers. The call does not wait for workers that have
-    /// finished training.
+    /// Like [`Group::reduce_in_place`], but among all workers, and writes the mean to `out`. Returns the members' notes.
+    /// The call does not wait for workers that have finished training.
     ///
     /// # Errors
-    /// The errors of [`Group::reduce`], or [`ClientError::RolledBack`].
+    /// The errors of [`Group::reduce_in_place`], or [`ClientError::RolledBack`].
     pub async fn reduce(
         &mut self,
         input: Reduce<'_>,
@@ -112,7 +113,9 @@ impl Client {
         self.timing.held_time = loop {
             match self.world.run(&mut call, feed.as_mut()).await {
                 Ok(held) => break held,
-                Err(error) => self.recover(error, &mut rejoins).await?,
+                Err(error) => {
+                    self.recover(error, &mut rejoins).await.inspect_err(|_| self.world.end_loan())?
+                }
             }
             match self.plan().restarts_together() {
                 // This is still the same incarnation, so the shards remember the call.
@@ -120,6 +123,7 @@ impl Client {
                 false => call.restart(),
             }
         };
+        self.world.end_loan();
         let gathered = call.finish();
         if let Some(steps) = gathered.steps {
             self.world.step = steps;
@@ -140,6 +144,11 @@ impl Client {
     /// Serializes the codec state of [`reduce`](Self::reduce) for a checkpoint.
     pub async fn residuals(&self) -> Vec<u8> {
         self.compressor.lock().await.save()
+    }
+
+    /// Returns what a device has to add to the next gradients of [`reduce`](Self::reduce), which have these lengths.
+    pub async fn reduce_residual(&self, lengths: &[usize]) -> CarriedResidual {
+        self.compressor.lock().await.carried_residual(lengths)
     }
 
     /// Restores the codec state that [`residuals`](Self::residuals) returned.

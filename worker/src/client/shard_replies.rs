@@ -5,18 +5,19 @@
 
 use std::time::Duration;
 
-use bytemuck::cast_slice_mut;
+use bytemuck::{cast_slice, cast_slice_mut};
 use rkyv::util::AlignedVec;
 use windlass_common::codec::Patch;
 use windlass_common::ids::{ClientId, ShardId, Version, WorkerId};
 use windlass_common::plan::Codecs;
 use windlass_common::slice_map::{SliceBuffer, SliceRange};
 use windlass_common::wire::{self, Body, Codec, Constants, PayloadSlice, PullReply, WaitReason};
-use windlass_transport::{Connection, FrameReceiver, Pool};
+use windlass_transport::{ArenaRange, Connection, FrameError, FrameReceiver, Loan, Pool};
 use windlass_worker_core::{Pull, Reply};
 
 use super::control_stream::summarize;
 use super::destination::ShardDestination;
+use super::device::SliceDestination;
 use super::error::ClientError;
 use super::idle_timeout::next_message;
 use super::pull_encoding::{self, PullEncoding};
@@ -57,6 +58,8 @@ pub(crate) struct ShardReplies {
     encoded_version: Option<Version>,
     /// The slices that the shard omits while they are unchanged, if the worker has declared any.
     pub(super) constants: Option<Constants>,
+    /// The memory that the shard may write its reply to the last pull to.
+    pub(super) loan: Loan,
 }
 
 impl ShardReplies {
@@ -88,7 +91,38 @@ impl ShardReplies {
             encoded: Vec::new(),
             encoded_version: None,
             constants: None,
+            loan: Loan::default(),
         }
+    }
+
+    /// Makes the next pull do without the bytes of the previous one.
+    pub(super) fn forget_encoded(&mut self) {
+        self.encoded_version = None;
+    }
+
+    /// Returns the memory for each of these slices, if all that are expected are stored in an arena as they are sent.
+    ///
+    /// A constant has none, since this worker must learn of its change before it happens.
+    pub(super) fn targets(
+        &self,
+        parts: &[SliceRange],
+        destination: &ShardDestination<'_>,
+    ) -> Option<Vec<Option<ArenaRange>>> {
+        let ShardDestination::Buffers(buffers, others) = destination else { return None };
+        let target = |(slice, (id, floats)): (&SliceRange, &SliceBuffer<'_>)| match others.get(slice.index) {
+            _ if self.constants.as_ref().is_some_and(|constants| constants.contains(*id)) => Some(None),
+            Some(SliceDestination::Planes([[], codes])) => ArenaRange::of(codes).map(Some),
+            _ if slice.part.codec(self.codecs.pull) == Codec::F32 => {
+                ArenaRange::of(cast_slice(floats)).map(Some)
+            }
+            _ => None,
+        };
+        parts
+            .iter()
+            .zip(buffers)
+            .map(target)
+            .collect::<Option<Vec<_>>>()
+            .filter(|targets| !targets.is_empty())
     }
 
     /// Records a pull and converts it to its wire form. `reuses_buffer` specifies whether the reply is
@@ -128,14 +162,16 @@ impl ShardReplies {
             Body::Settled { sequence, outcome } => Reply::Settled { sequence, outcome },
             Body::Finished { held_us, .. } => {
                 hold = HeldTime::ending_now(held_us);
+                self.loan.settle();
                 Reply::Finished
             }
             Body::Rejected { reason, .. } | Body::ControlRejected(reason) => Reply::Rejected(reason),
             Body::Parameters(values) => {
                 hold = HeldTime::ending_now(values.held_us);
+                self.loan.settle();
                 match destination {
-                    ShardDestination::Buffers(buffers) => {
-                        self.receive(&values, buffers, self.cached_version.is_none()).await?
+                    ShardDestination::Buffers(buffers, others) => {
+                        self.receive(&values, (buffers, others), self.cached_version.is_none()).await?
                     }
                     ShardDestination::Stream { parts, pool, sender } => {
                         self.receive_streamed(&values, parts, pool, sender).await?
@@ -168,12 +204,12 @@ impl ShardReplies {
         Ok(ShardReply::Reply(reply, hold))
     }
 
-    /// Reads the payload of a pull reply into `buffers`. If `expects_all` is true, the reply must contain
+    /// Reads the payload of a pull reply into `buffers`, unless `others` has another place for a slice. If `expects_all` is true, the reply must contain
     /// every slice.
     pub(crate) async fn receive(
         &mut self,
         values: &PullReply,
-        buffers: &mut [SliceBuffer<'_>],
+        (buffers, others): (&mut [SliceBuffer<'_>], &mut [SliceDestination<'_>]),
         expects_all: bool,
     ) -> Result<(), ClientError> {
         let (encoding, version) = self.begin_receive(values, buffers.len(), expects_all)?;
@@ -183,9 +219,28 @@ impl ShardReplies {
             let buffer = rest.find(|(_, (slice, _))| *slice == part.slice);
             let buffer = buffer.filter(|(_, (_, buffer))| buffer.len() as u64 == part.elements);
             let (slice_index, (_, buffer)) = buffer.ok_or_else(|| self.unexpected_slice_error(part))?;
-            match encoding.of(part) {
-                PullEncoding::Full(codec) => self.read_slice(codec, part, slice_index, buffer).await?,
-                PullEncoding::Patches(patch, _) => {
+            match (encoding.of(part), others.get_mut(slice_index)) {
+                (PullEncoding::Full(codec), Some(SliceDestination::Planes(planes)))
+                    if codec != Codec::F32 =>
+                {
+                    for plane in planes {
+                        read(&mut self.receiver, self.is_in_place, plane)
+                            .await
+                            .map_err(|e| ClientError::lost(self.shard, e))?;
+                    }
+                }
+                (PullEncoding::Full(codec), other) => {
+                    if let Some(SliceDestination::Patches(received)) = other {
+                        (received.bytes, received.follow_whole) = (Vec::new(), true);
+                    }
+                    self.read_slice(codec, part, slice_index, buffer).await?;
+                }
+                (PullEncoding::Patches(patch, _), Some(SliceDestination::Patches(received))) => {
+                    received
+                        .bytes
+                        .extend_from_slice(self.read_patches(patch, encoding, part, slice_index).await?);
+                }
+                (PullEncoding::Patches(patch, _), _) => {
                     pull_encoding::apply_patches(
                         patch,
                         self.read_patches(patch, encoding, part, slice_index).await?,
@@ -292,11 +347,9 @@ impl ShardReplies {
                 encoded
             }
         };
-        let read = match self.is_in_place {
-            true => self.receiver.changes(bytes).await,
-            false => self.receiver.payload(bytes).await,
-        };
-        read.map_err(|e| ClientError::lost(self.shard, e))?;
+        read(&mut self.receiver, self.is_in_place, bytes)
+            .await
+            .map_err(|e| ClientError::lost(self.shard, e))?;
         if codec == Codec::F32 {
             return Ok(());
         }
@@ -331,6 +384,11 @@ impl ShardReplies {
         )
         .await
     }
+}
+
+/// Reads the next bytes of a pull. With `is_in_place`, they hold the previous one.
+async fn read(receiver: &mut FrameReceiver, is_in_place: bool, bytes: &mut [u8]) -> Result<(), FrameError> {
+    if is_in_place { receiver.changes(bytes).await } else { receiver.payload(bytes).await }
 }
 
 /// Describes what a parked pull is waiting for.

@@ -17,6 +17,7 @@ use windlass_transport::{Connection, Endpoint, FrameSender, Priority, bytes_of};
 use windlass_worker_core::{Pull, Push, Work};
 
 use super::control_stream::{ControlStream, open_stream, send};
+use super::destination::ShardDestination;
 use super::error::ClientError;
 use super::push_payload::PushPayload;
 use super::shard_replies::ShardReplies;
@@ -116,6 +117,13 @@ impl ShardStream {
         self.outbound.sender.set_priority(priority);
     }
 
+    /// Lets the shard write its reply to the next request's pull straight to the destination, if that is in arenas.
+    pub(crate) fn lend_destination(&mut self, parts: &[SliceRange], destination: &ShardDestination<'_>) {
+        if let Some(targets) = self.inbound.targets(parts, destination) {
+            self.outbound.sender.lend_targets(&targets, &mut self.inbound.loan);
+        }
+    }
+
     /// Sends a push with its payload, a pull, or both. The flag in `pull` specifies whether the reply is
     /// written into the buffer that holds the cached parameters.
     pub(crate) async fn request(
@@ -133,7 +141,9 @@ impl ShardStream {
                 (Body::WithheldPush { push: self.build_push(push, Vec::new(), 0), pull, norm }, Vec::new())
             }
             (Some((push, outgoing)), pull) => {
-                let (parts, payload) = (outgoing.parts(parts), outgoing.payload(self.outbound.shard.index()));
+                let shard = self.outbound.shard.index();
+                let (parts, payload) = (outgoing.parts(shard, parts), outgoing.payload(shard));
+                self.outbound.sender.lend_sources(payload.iter().map(|bytes| &bytes[..]));
                 let payload_bytes = payload.iter().map(|b| b.len() as u64).sum();
                 (Body::Push { push: self.build_push(push, parts, payload_bytes), pull }, payload.to_vec())
             }

@@ -38,6 +38,9 @@ pub enum FrameError {
         /// The announced length in bytes.
         bytes: usize,
     },
+    /// The peer named a range that is not within one of its arenas.
+    #[error("the peer lent shared memory that this process does not have")]
+    UnknownArena,
     /// The peer announced a piece of payload that it has not sent.
     #[error("the peer announced a piece of a payload, but did not send it")]
     MissingPiece,
@@ -56,7 +59,7 @@ pub enum FrameError {
         /// The peer's framing version.
         found: u16,
     },
-    /// The payload format is unknown, or the reserved field is not 0.
+    /// The payload format is unknown, or the frame lends memory although its connection cannot.
     #[error("a frame's reserved fields are {found:?} instead of 0")]
     Reserved {
         /// The payload format and the reserved field.

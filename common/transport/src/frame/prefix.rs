@@ -17,4 +17,15 @@ pub(super) enum PayloadFormat {
     WithoutZeros = 1,
     /// Bytes that the receiver already has are omitted.
     Changes = 2,
+    /// All bytes are in the sources that the frame lends.
+    Lent = 3,
+    /// All bytes have been written to the targets that the request has lent.
+    InTargets = 4,
+}
+
+impl PayloadFormat {
+    /// Whether the receiver reads every byte.
+    pub(super) fn is_dense(self) -> bool {
+        matches!(self, Self::Dense | Self::Lent)
+    }
 }

@@ -18,6 +18,7 @@ use super::prefix::{FRAME_VERSION, MAGIC, PREFIX_BYTES, PayloadFormat};
 use super::stall_timeout::with_stall_timeout;
 use crate::meter::FrameCounters;
 use crate::pacing::EmulatedLink;
+use crate::shared_memory::{RANGE_BYTES, RANGES_MAX, Target, WindowSlot};
 
 /// The next part of a payload.
 enum PayloadSegment {
@@ -34,6 +35,14 @@ pub struct FrameReceiver {
     /// Bytes received from quinn that have not been consumed yet. With this buffer, quinn is called once per
     /// packet, regardless of how many runs the packet contains.
     buffered: Bytes,
+    /// The connection's shared memory, once it has been set up.
+    window: WindowSlot,
+    /// The unread sources of the current frame, in reverse order.
+    sources: Vec<Bytes>,
+    /// While the payload comes from sources, what `buffered` has held of the following frames.
+    set_aside: Option<Bytes>,
+    /// The targets of the current frame.
+    targets: Vec<Option<Target>>,
     /// The frame and payload byte counts that all streams of the connection share.
     counters: Arc<FrameCounters>,
     /// The emulated bandwidth limit and latency that delay reads.
@@ -67,10 +76,19 @@ pub struct FrameReceiver {
 }
 
 impl FrameReceiver {
-    pub(crate) fn new(stream: OrderedStream, counters: Arc<FrameCounters>, link: Arc<EmulatedLink>) -> Self {
+    pub(crate) fn new(
+        stream: OrderedStream,
+        counters: Arc<FrameCounters>,
+        link: Arc<EmulatedLink>,
+        window: &WindowSlot,
+    ) -> Self {
         Self {
             stream: DelayedStream::Direct(stream),
             buffered: Bytes::new(),
+            window: Arc::clone(window),
+            sources: Vec::new(),
+            set_aside: None,
+            targets: Vec::new(),
             counters,
             link,
             prefix: [0; PREFIX_BYTES],
@@ -134,6 +152,12 @@ impl FrameReceiver {
         if self.run != [0; 2] || !self.runs.is_empty() {
             return Err(FrameError::PayloadTooLong);
         }
+        if self.set_aside.is_some() && !(self.buffered.is_empty() && self.sources.is_empty()) {
+            return Err(FrameError::PayloadTooLong);
+        }
+        if let Some(following) = self.set_aside.take() {
+            self.buffered = following;
+        }
         // An earlier call may have been dropped while it waited for the link.
         self.wait_for_link().await;
         while self.prefix_filled < PREFIX_BYTES {
@@ -152,7 +176,9 @@ impl FrameReceiver {
                 }
             }
         }
-        let (length, format) = parse_prefix(&self.prefix, limit)?;
+        let is_server = self.window.get().map(|window| window.is_server());
+        let (header_bytes, format, ranges) = parse_prefix(&self.prefix, limit, is_server)?;
+        let length = header_bytes + ranges * RANGE_BYTES;
         // The partial header is stored in `self` rather than in the caller's buffer, so that the next call
         // can resume after a cancellation.
         self.header.resize(length, 0);
@@ -170,9 +196,42 @@ impl FrameReceiver {
         }
         (self.prefix_filled, self.header_filled) = (0, 0);
         self.format = format;
+        self.borrow_ranges(header_bytes)?;
         self.counters.frames_received.fetch_add(1, Ordering::Relaxed);
         std::mem::swap(buffer, &mut self.header);
         Ok(Some(buffer))
+    }
+
+    /// Takes the table of ranges off the end of the header.
+    fn borrow_ranges(&mut self, header_bytes: usize) -> Result<(), FrameError> {
+        let (mut sources, targets) = match (self.window.get(), &self.header[header_bytes..]) {
+            (Some(window), table @ [_, ..]) => window.borrow(table).ok_or(FrameError::UnknownArena)?,
+            _ => Default::default(),
+        };
+        self.header.resize(header_bytes, 0);
+        self.targets = targets;
+        if self.is_lent() {
+            sources.reverse();
+            (self.sources, self.set_aside) = (sources, Some(std::mem::take(&mut self.buffered)));
+        }
+        Ok(())
+    }
+
+    /// Whether the current frame's payload is in the worker's own memory. [`lend_payload`](Self::lend_payload) then
+    /// succeeds for each of its sources, and holds up nothing.
+    pub fn is_lent(&self) -> bool {
+        self.format == PayloadFormat::Lent
+    }
+
+    /// Takes the targets that the current frame has lent, with `None` for each that the worker has omitted.
+    pub fn take_targets(&mut self) -> Vec<Option<Target>> {
+        std::mem::take(&mut self.targets)
+    }
+
+    /// Whether the server has written the current frame's payload to the targets of its request. The payload must still
+    /// be read or skipped, which leaves the buffers as they are.
+    pub fn is_in_targets(&self) -> bool {
+        self.format == PayloadFormat::InTargets
     }
 
     /// Reads the next `into.len()` bytes of payload directly into `into`. For floats, pass
@@ -222,7 +281,7 @@ impl FrameReceiver {
         bytes: usize,
         alignment: usize,
     ) -> Result<Option<Bytes>, FrameError> {
-        if bytes == 0 || self.format != PayloadFormat::Dense || self.link.down.has_rate() {
+        if bytes == 0 || !self.format.is_dense() || self.link.down.has_rate() {
             return Ok(None);
         }
         self.begin_payload()?;
@@ -252,7 +311,7 @@ impl FrameReceiver {
         self.visit(bytes, |range, sent| {
             match sent {
                 Some(piece) => copy(piece),
-                None if format == PayloadFormat::Changes => return Err(FrameError::MissingBase),
+                None if format != PayloadFormat::WithoutZeros => return Err(FrameError::MissingBase),
                 None => range
                     .clone()
                     .step_by(ZEROS.len())
@@ -278,8 +337,10 @@ impl FrameReceiver {
             match (sent, format) {
                 (Some(piece), _) => into[range].copy_from_slice(piece),
                 (None, PayloadFormat::Changes) if !has_base => return Err(FrameError::MissingBase),
-                (None, PayloadFormat::Changes) => {}
-                (None, PayloadFormat::Dense | PayloadFormat::WithoutZeros) => into[range].fill(0),
+                (None, PayloadFormat::Changes | PayloadFormat::InTargets) => {}
+                (None, PayloadFormat::Dense | PayloadFormat::Lent | PayloadFormat::WithoutZeros) => {
+                    into[range].fill(0)
+                }
             }
             Ok(())
         })
@@ -322,7 +383,10 @@ impl FrameReceiver {
     /// Returns the next segment of a payload, after `read` of its `expected` bytes have been read.
     async fn next_segment(&mut self, read: usize, expected: usize) -> Result<PayloadSegment, FrameError> {
         let limit = expected - read;
-        if self.format == PayloadFormat::Dense {
+        if self.is_in_targets() {
+            return Ok(PayloadSegment::Gap(limit));
+        }
+        if self.format.is_dense() {
             return Ok(PayloadSegment::Bytes(self.link.down.piece_bytes(limit)));
         }
         while self.run == [0; 2] {
@@ -376,7 +440,9 @@ impl FrameReceiver {
         stall_timeout: Option<Duration>,
         on_stall: impl FnOnce(Duration) -> FrameError,
     ) -> Result<usize, FrameError> {
-        if self.buffered.is_empty() {
+        if self.buffered.is_empty() && self.set_aside.is_some() {
+            self.buffered = self.sources.pop().unwrap_or_default();
+        } else if self.buffered.is_empty() {
             let progress = Some(&self.counters.payload_arrived);
             self.buffered =
                 with_stall_timeout(stall_timeout, progress, self.stream.next(self.link.latency()), on_stall)
@@ -398,7 +464,7 @@ impl FrameReceiver {
     async fn record_payload_read(&mut self, bytes: usize) {
         self.payload_bytes_read += bytes as u64;
         self.counters.payload_arrived.fetch_add(bytes as u64, Ordering::Relaxed);
-        if self.format != PayloadFormat::Dense {
+        if !self.format.is_dense() {
             self.run[0] -= bytes as u64;
         }
         self.pace(bytes).await;
@@ -431,6 +497,9 @@ impl FrameReceiver {
 
     fn end_payload(&mut self, bytes: usize) {
         self.interrupted = false;
+        if let Some(window) = self.window.get().filter(|_| self.is_lent() || self.is_in_targets()) {
+            window.count_lent(0, bytes);
+        }
         self.meter_as_payload(bytes);
     }
 }
@@ -459,8 +528,13 @@ fn truncated(part: FramePart, found: usize, expected: usize) -> FrameError {
     FrameError::Truncated { part, found, expected }
 }
 
-/// Validates a prefix, and returns the header length and the payload format.
-fn parse_prefix(prefix: &[u8; PREFIX_BYTES], limit: usize) -> Result<(usize, PayloadFormat), FrameError> {
+/// Validates a prefix, and returns the header length, the payload format and the number of lent ranges. `is_server` is
+/// this process's side of the shared memory, if there is any.
+fn parse_prefix(
+    prefix: &[u8; PREFIX_BYTES],
+    limit: usize,
+    is_server: Option<bool>,
+) -> Result<(usize, PayloadFormat, usize), FrameError> {
     let [m0, m1, m2, m3, v0, v1, f0, f1, l0, l1, l2, l3, z0, z1, z2, z3] = *prefix;
     let magic = [m0, m1, m2, m3];
     if magic != MAGIC {
@@ -470,15 +544,18 @@ fn parse_prefix(prefix: &[u8; PREFIX_BYTES], limit: usize) -> Result<(usize, Pay
     if version != FRAME_VERSION {
         return Err(FrameError::Version { found: version });
     }
-    let (format, reserved) = (u16::from_le_bytes([f0, f1]), u32::from_le_bytes([z0, z1, z2, z3]));
+    let (format, ranges) = (u16::from_le_bytes([f0, f1]), u32::from_le_bytes([z0, z1, z2, z3]));
     let format = [PayloadFormat::Dense, PayloadFormat::WithoutZeros, PayloadFormat::Changes]
         .into_iter()
+        .chain(
+            is_server.map(|is_server| if is_server { PayloadFormat::Lent } else { PayloadFormat::InTargets }),
+        )
         .find(|known| *known as u16 == format);
-    let format = format.filter(|_| reserved == 0);
-    let format = format.ok_or(FrameError::Reserved { found: (u16::from_le_bytes([f0, f1]), reserved) })?;
+    let format = format.filter(|_| ranges == 0 || is_server == Some(true) && ranges as usize <= RANGES_MAX);
+    let format = format.ok_or(FrameError::Reserved { found: (u16::from_le_bytes([f0, f1]), ranges) })?;
     let length = u32::from_le_bytes([l0, l1, l2, l3]) as usize;
     if length > limit {
         return Err(FrameError::HeaderTooLong { found: length, limit });
     }
-    Ok((length, format))
+    Ok((length, format, ranges as usize))
 }

@@ -15,7 +15,7 @@ use crate::lanes::{LaneWriter, Lanes};
 use crate::meter::FrameCounters;
 use crate::pacing::EmulatedLink;
 use crate::priority::Priority;
-use crate::shared_memory::{RecordWriter, WindowSlot};
+use crate::shared_memory::{ArenaRange, Loan, RANGE_BYTES, RangeTable, RecordWriter, WindowSlot};
 use crate::write_queue::WriteQueue;
 
 /// Bytes allocated at a time for prefixes and headers.
@@ -27,6 +27,8 @@ pub struct FrameSender {
     stream: quinn::SendStream,
     /// `None` if the connection had no shared memory when the stream was opened.
     records: Option<RecordWriter>,
+    /// The ranges that the next frame lends.
+    lent: RangeTable,
     /// `None` if it had no lanes.
     lanes: Option<LaneWriter>,
     /// The frame and payload byte counts that all streams of the connection share.
@@ -67,6 +69,7 @@ impl FrameSender {
         Self {
             records: RecordWriter::new(window, stream.id()),
             lanes: LaneWriter::new(lanes),
+            lent: RangeTable::default(),
             stream,
             counters,
             link,
@@ -145,6 +148,36 @@ impl FrameSender {
         if is_shared { Bytes::new() } else { parts.concat().into() }
     }
 
+    /// Lends these parts to the server as the whole payload of the next [`send`](Self::send), which then ignores its own.
+    /// They must not change until the frame has been answered. Returns false, and does nothing, unless they are in
+    /// [arenas](crate::Arena) and the server is on this node.
+    pub fn lend_sources<'a>(&mut self, parts: impl IntoIterator<Item = &'a [u8]>) -> bool {
+        let Some(records) = &self.records else { return false };
+        ArenaRange::joined(parts)
+            .is_some_and(|sources| records.window.lend(sources.iter().map(Some), false, &mut self.lent))
+    }
+
+    /// With the next [`send`](Self::send), lends targets to a server on this node, and adds them to the loan. The reply
+    /// [shows](super::FrameReceiver::is_in_targets) whether the server has written its payload there.
+    pub fn lend_targets(&mut self, targets: &[Option<ArenaRange>], loan: &mut Loan) {
+        let ranges = targets.iter().map(Option::as_ref);
+        if self.records.as_ref().is_some_and(|records| records.window.lend(ranges, true, &mut self.lent)) {
+            targets.iter().flatten().for_each(|target| loan.add(target));
+        }
+    }
+
+    /// Like [`send`](Self::send), for a payload of `bytes` that has been written to the targets of its request.
+    ///
+    /// # Errors
+    /// The same as for [`send`](Self::send).
+    pub async fn send_in_targets(&mut self, header: &[u8], bytes: usize) -> Result<(), FrameError> {
+        self.put_header(header, PayloadFormat::InTargets)?;
+        let payload_bytes = self.put_lent(bytes);
+        self.write_out().await?;
+        self.record_frame(payload_bytes);
+        Ok(())
+    }
+
     /// Like [`send`](Self::send), for a sparse payload that omits bytes that the receiver already has.
     ///
     /// # Errors
@@ -209,6 +242,10 @@ impl FrameSender {
 
     /// Queues the prefix, header and payload for writing. Returns the payload's length.
     fn put(&mut self, header: &[u8], payload: impl IntoIterator<Item = Bytes>) -> Result<u64, FrameError> {
+        if let bytes @ 1.. = self.lent.source_bytes() {
+            self.put_header(header, PayloadFormat::Lent)?;
+            return Ok(self.put_lent(bytes));
+        }
         self.put_header(
             header,
             if self.omits_zeros { PayloadFormat::WithoutZeros } else { PayloadFormat::Dense },
@@ -223,8 +260,10 @@ impl FrameSender {
         }
         let too_long = FrameError::HeaderTooLong { found: header.len(), limit: u32::MAX as usize };
         let length = u32::try_from(header.len()).map_err(|_| too_long)?;
-        self.put_prefix(length, format);
+        let lent = std::mem::take(&mut self.lent);
+        self.put_prefix(length, format, (lent.bytes().len() / RANGE_BYTES) as u32);
         self.scratch.put_slice(header);
+        self.scratch.put_slice(lent.bytes());
         self.chunks.clear();
         Ok(())
     }
@@ -242,6 +281,13 @@ impl FrameSender {
         self.chunks.extend(payload.into_iter().filter(|chunk| !chunk.is_empty()));
         let staged = self.records.as_ref().map_or(0, RecordWriter::staged_bytes);
         (staged + self.chunks[1..].iter().map(Bytes::len).sum::<usize>()) as u64
+    }
+
+    /// Like `put_payload`, for a payload that is in an arena.
+    fn put_lent(&mut self, bytes: usize) -> u64 {
+        self.records.iter().for_each(|records| records.window.count_lent(bytes, 0));
+        self.chunks.push(self.scratch.split().freeze());
+        bytes as u64
     }
 
     /// Like `put_payload`, for a sparse payload. The returned length includes the gaps.
@@ -287,7 +333,7 @@ impl FrameSender {
         Ok(())
     }
 
-    fn put_prefix(&mut self, header_length: u32, format: PayloadFormat) {
+    fn put_prefix(&mut self, header_length: u32, format: PayloadFormat, ranges: u32) {
         // The buffer can be reused once the peer has acknowledged its contents. Until then, `reserve`
         // allocates new memory.
         let needed = PREFIX_BYTES + header_length as usize;
@@ -298,7 +344,7 @@ impl FrameSender {
         self.scratch.put_u16_le(FRAME_VERSION);
         self.scratch.put_u16_le(format as u16);
         self.scratch.put_u32_le(header_length);
-        self.scratch.put_u32_le(0);
+        self.scratch.put_u32_le(ranges);
     }
 
     /// Finishes the stream after the frames sent so far. The peer sees a clean end of stream.

@@ -6,24 +6,17 @@
 //! it.
 
 use std::fs::File;
-use std::io::{self, IoSlice, IoSliceMut};
-use std::mem::MaybeUninit;
+use std::io;
 use std::os::fd::AsFd;
 use std::sync::Arc;
 
 use ring::rand::{SystemRandom, generate};
-use rustix::fs::{
-    FallocateFlags, MemfdFlags, SealFlags, fallocate, fcntl_add_seals, fcntl_get_seals, memfd_create,
-};
-use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
-    SendFlags, recvmsg, sendmsg,
-};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Semaphore;
 
 use super::mapping::{CONTROL_BYTES, Mapping};
+use super::memory_file;
 use super::window::{Side, WINDOW_BYTES, Window, WindowSlot};
 
 /// Runs the server's side of the handshake. Each window holds a permit for as long as it exists.
@@ -48,10 +41,11 @@ pub(crate) async fn offer(
     }
     let side = Side::Server { _permit: permits.try_acquire_owned().map_err(io::Error::other)? };
     let (memory, sender) = (allocate()?, socket.as_fd().try_clone_to_owned()?);
-    let mapping = Mapping::new(&memory, WINDOW_BYTES)?;
+    let mapping = map_sealed(&memory)?;
     // The worker may use the window as soon as it has the memory.
     slot.get_or_init(|| Window::new(mapping, side, socket));
-    send_file(sender, &memory)
+    // The socket's buffer is empty, so this does not block.
+    memory_file::send(sender, Some(&memory))
 }
 
 /// Runs the worker's side of the handshake.
@@ -60,8 +54,8 @@ pub(crate) async fn accept(connection: &quinn::Connection, slot: &WindowSlot) ->
     let name = offer.read_u128().await.map_err(|_| not_offered())?;
     let mut socket = UnixStream::connect(socket_path(name)).await?;
     socket.write_u128(offer.read_u128().await?).await?;
-    let memory = socket.async_io(Interest::READABLE, || receive_file(&socket)).await?;
-    let mapping = map_sealed(&memory)?;
+    let memory = socket.async_io(Interest::READABLE, || memory_file::receive(&socket)).await;
+    let mapping = map_sealed(&memory.ok().flatten().ok_or_else(not_offered)?)?;
     slot.get_or_init(|| Window::new(mapping, Side::Worker, socket)).attach();
     Ok(())
 }
@@ -82,46 +76,18 @@ fn socket_path(name: u128) -> String {
     format!("\0windlass-{name:032x}")
 }
 
-/// Creates the shared memory. All pages are allocated up front, so that running out of memory is an error
-/// here instead of a SIGBUS later.
 fn allocate() -> io::Result<File> {
-    let bytes = (CONTROL_BYTES + WINDOW_BYTES) as u64;
-    // The memory counts as a file, and exceeding `ulimit -f` would raise SIGXFSZ.
-    if rustix::process::getrlimit(rustix::process::Resource::Fsize).current.is_some_and(|limit| limit < bytes)
-    {
-        return Err(io::ErrorKind::FileTooLarge.into());
-    }
-    let memory = memfd_create("windlass", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?;
-    fallocate(&memory, FallocateFlags::empty(), 0, bytes)?;
-    fcntl_add_seals(&memory, SealFlags::SHRINK | SealFlags::GROW | SealFlags::SEAL)?;
-    Ok(memory.into())
+    memory_file::allocate(CONTROL_BYTES + WINDOW_BYTES)
 }
 
 fn map_sealed(memory: &File) -> io::Result<Mapping> {
-    if !fcntl_get_seals(memory)?.contains(SealFlags::SHRINK) {
-        return Err(io::Error::other("the size of the shared memory is not sealed"));
+    let mapping = Mapping::new(memory)?;
+    if mapping.len() != WINDOW_BYTES {
+        return Err(io::Error::other("the shared memory has the wrong size"));
     }
-    Mapping::new(memory, WINDOW_BYTES)
-}
-
-/// Sends a file descriptor over the socket. The socket's buffer is empty, so this does not block.
-fn send_file(socket: impl AsFd, file: &File) -> io::Result<()> {
-    let (mut space, files) = ([MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))], [file.as_fd()]);
-    let mut ancillary = SendAncillaryBuffer::new(&mut space);
-    ancillary.push(SendAncillaryMessage::ScmRights(&files));
-    sendmsg(socket, &[IoSlice::new(&[0])], &mut ancillary, SendFlags::NOSIGNAL)?;
-    Ok(())
-}
-
-fn receive_file(socket: &UnixStream) -> io::Result<File> {
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-    let mut ancillary = RecvAncillaryBuffer::new(&mut space);
-    recvmsg(socket, &mut [IoSliceMut::new(&mut [0])], &mut ancillary, RecvFlags::CMSG_CLOEXEC)?;
-    let file = ancillary.drain().find_map(|message| match message {
-        RecvAncillaryMessage::ScmRights(mut files) => files.next(),
-        _ => None,
-    });
-    file.map(File::from).ok_or_else(not_offered)
+    // A script's forked data loader processes do not need the mapping.
+    mapping.hide_from_forks()?;
+    Ok(mapping)
 }
 
 #[cfg(test)]
@@ -129,6 +95,7 @@ mod tests {
     use std::os::unix::fs::MetadataExt;
 
     use quinn::{Dir, StreamId};
+    use rustix::fs::{MemfdFlags, memfd_create};
 
     use super::*;
     use crate::frame::FrameError;

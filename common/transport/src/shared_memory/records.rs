@@ -21,7 +21,7 @@ const SCRATCH_BYTES: usize = 2048;
 #[derive(Debug)]
 pub(crate) struct RecordWriter {
     /// The connection's shared memory.
-    window: Arc<Window>,
+    pub(crate) window: Arc<Window>,
     /// The id that marks shared memory pages as belonging to this stream.
     owner: PageOwner,
     /// A reusable buffer for record headers.

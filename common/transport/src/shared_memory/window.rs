@@ -12,10 +12,14 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use tokio::io::Interest;
 use tokio::net::UnixStream;
 use tokio::sync::OwnedSemaphorePermit;
 
+use super::arena::ArenaRange;
+use super::lending::{RangeTable, ReceivedArenas, SentArenas, Target};
 use super::mapping::Mapping;
+use super::memory_file;
 
 /// The unit in which shared memory is allocated to streams, which is not the OS page size.
 const PAGE_BYTES: usize = 32 << 10;
@@ -62,7 +66,7 @@ pub(crate) struct Window {
     mapping: Mapping,
     /// Whether this process is the server or the worker, which selects the pages that it writes.
     side: Side,
-    /// A byte on this socket wakes a sender that waits for pages.
+    /// A byte on this socket wakes a sender that waits for pages. The worker also sends its arenas on it.
     doorbell: UnixStream,
     /// Held while pages are chosen and filled.
     write_lock: Mutex<()>,
@@ -72,6 +76,8 @@ pub(crate) struct Window {
     closed_streams: Mutex<VecDeque<PageOwner>>,
     /// Which incoming pages a `PageLease` refers to.
     leased: Mutex<[bool; PAGES]>,
+    sent_arenas: Mutex<SentArenas>,
+    received_arenas: Mutex<ReceivedArenas>,
     bytes_sent: AtomicU64,
     bytes_received: AtomicU64,
 }
@@ -87,6 +93,8 @@ impl Window {
             doorbell_notify,
             closed_streams,
             leased: Mutex::new([false; PAGES]),
+            sent_arenas: Mutex::default(),
+            received_arenas: Mutex::default(),
             bytes_sent,
             bytes_received,
         })
@@ -104,6 +112,47 @@ impl Window {
     /// The bytes sent and received so far.
     pub(crate) fn traffic(&self) -> (u64, u64) {
         (self.bytes_sent.load(Relaxed), self.bytes_received.load(Relaxed))
+    }
+
+    pub(crate) fn is_server(&self) -> bool {
+        matches!(self.side, Side::Server { .. })
+    }
+
+    /// Counts bytes that have been sent and received in arenas.
+    pub(crate) fn count_lent(&self, sent: usize, received: usize) {
+        self.bytes_sent.fetch_add(sent as u64, Relaxed);
+        self.bytes_received.fetch_add(received as u64, Relaxed);
+    }
+
+    /// Describes sources or targets for the server. Returns false if it cannot be given their arenas.
+    pub(crate) fn lend<'a>(
+        &self,
+        ranges: impl Iterator<Item = Option<&'a ArenaRange>>,
+        are_targets: bool,
+        table: &mut RangeTable,
+    ) -> bool {
+        self.sent_arenas.lock().describe(&self.doorbell, (ranges, are_targets), table).is_some()
+    }
+
+    /// Returns the sources and the targets that the worker has described, or `None` if it has not lent them.
+    pub(crate) fn borrow(&self, table: &[u8]) -> Option<(Vec<Bytes>, Vec<Option<Target>>)> {
+        let mut arenas = self.received_arenas.lock();
+        arenas.forget_released();
+        loop {
+            match arenas.resolve(table) {
+                // A file is sent before the frame that names it, so any that is missing is in the socket.
+                None => self.read_socket(&mut arenas).ok()?,
+                found => return found,
+            }
+        }
+    }
+
+    fn read_socket(&self, arenas: &mut ReceivedArenas) -> std::io::Result<()> {
+        if let Some(file) = memory_file::receive(&self.doorbell)?.filter(|_| self.is_server()) {
+            arenas.add(&file);
+        }
+        self.doorbell_notify.notify_waiters();
+        Ok(())
     }
 
     /// Copies the parts into consecutive pages, and returns the first of them, or `None` if there is no room. The lowest
@@ -142,17 +191,8 @@ impl Window {
 
     /// Waits for the doorbell on behalf of all streams. Returns false if the peer has dropped the window.
     async fn wait_for_doorbell(&self) -> bool {
-        while self.doorbell.readable().await.is_ok() {
-            match self.doorbell.try_read(&mut [0; 64]) {
-                Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {}
-                Ok(0) | Err(_) => break,
-                Ok(_) => {
-                    self.doorbell_notify.notify_waiters();
-                    return true;
-                }
-            }
-        }
-        false
+        let read = || self.read_socket(&mut self.received_arenas.lock());
+        self.doorbell.async_io(Interest::READABLE, read).await.is_ok()
     }
 
     /// Returns the bytes that the peer has announced, or `None` if the peer has not written them. Dropping
@@ -201,8 +241,7 @@ impl Window {
         }
         if self.mapping.words()[WAITING_WORDS + self.incoming()].swap(0, SeqCst) != 0 {
             // If this fails, the peer is either gone or already has unread doorbell bytes that will wake it.
-            #[cfg(target_os = "linux")]
-            let _ = rustix::net::send(&self.doorbell, &[1], rustix::net::SendFlags::NOSIGNAL);
+            let _ = memory_file::send(&self.doorbell, None);
         }
     }
 

@@ -3,6 +3,8 @@
 #![allow(clippy::unwrap_used, reason = "what fails in a helper fails the test")]
 
 mod ahead;
+#[cfg(target_os = "linux")]
+mod arenas;
 mod frames;
 mod gaps;
 mod handshake;

@@ -17,7 +17,7 @@ use super::support::{Pair, bounded, pair};
 /// The size of the shared memory for one direction, in bytes.
 const WINDOW: usize = 2 * MIB;
 
-async fn connected(windows: usize) -> Pair {
+pub(super) async fn connected(windows: usize) -> Pair {
     let pair = pair(Limits::default()).await;
     let offer = pair.accepted.clone().offer_shared_memory(Arc::new(Semaphore::new(windows)));
     tokio::join!(offer, pair.opened.accept_shared_memory());

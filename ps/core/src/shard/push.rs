@@ -102,7 +102,7 @@ impl<B: PushedGradient> Shard<B> {
                 };
                 self.accept_push(&held, step.next());
                 let statistics = self.shape.has_statistics().then(|| ScaledContribution {
-                    values: held.elements(),
+                    values: if let StepGradient::Encoded(_) = combined { &[] } else { held.elements() },
                     scale: statistics_weight(latest.0 - base_version.0),
                 });
                 self.store.apply_stale(combined, statistics.as_slice(), learning_rate);
@@ -173,6 +173,11 @@ impl<B: PushedGradient> Shard<B> {
     /// encoded.
     pub fn decodes_during_update(&self) -> bool {
         self.shape.is_decoded_during_update(self.apply_rule)
+    }
+
+    /// Whether a push is applied as it is, on arrival, so that each of its elements is read only once.
+    pub fn applies_on_arrival(&self) -> bool {
+        self.apply_rule.applies_on_arrival()
     }
 
     /// Whether a worker continues as soon as it has the `Held` receipts for a push. In sync mode, it waits

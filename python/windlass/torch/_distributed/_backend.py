@@ -13,15 +13,17 @@ from torch import Tensor
 
 from ..._windlass import Group, Residuals
 from .. import _graphs
+from .._codecs import OnDevice, part_of
+from .._exchange._routes import EncodedBucket
 from .._model._replica import dtype_name
-from .._transfer import Handover, download, empty_on_host
+from .._transfer import Filling, Handover
+from .._uncompiled import uncompiled_methods
 from ._checkpoints import is_saving_thread
 from ._collectives import Call, Reduction, op_name
 from ._link import WORLD, Link
-from ._memory import Bytes, describe, prepared, read, read_each, store, updating, writing
+from ._memory import Bytes, Staging, describe, prepared, read, read_each, writing
 from ._messages import Route
 from ._sparse import can_sum_sparse, sum_sparse
-from ._uncompiled import uncompiled_methods
 from ._work import Waits, Work
 
 NAME = "windlass"
@@ -64,6 +66,7 @@ class ProcessGroup(dist.ProcessGroup):
         self._channel = link.channel(f"group {name}", ranks) if ranks else link.world
         self._route_name, self._ranks = name if ranks else WORLD, ranks or list(range(link.size))
         self._routes: dict[tuple[int, int], Route] = {}
+        self._staging = Staging(lambda: link.client)
         # Whether PyTorch has finished creating the group.
         self.is_registered = False
         super().__init__(self._ranks.index(link.rank), len(self._ranks))  # type: ignore[call-arg]
@@ -129,7 +132,7 @@ class ProcessGroup(dist.ProcessGroup):
             def run(call: Call) -> None:
                 if root not in (None, call.rank):
                     return call.reduce(read(tensor), reduction, root)
-                with updating(tensor) as data:
+                with self._staging.updating(tensor) as data:
                     call.reduce(data, reduction, root)
 
             to = "" if root is None else f" to rank {root}"
@@ -257,11 +260,22 @@ class ProcessGroup(dist.ProcessGroup):
         activity, handover = f"averaging a DDP bucket of {describe(tensor)}", Handover([tensor])
 
         def run(group: Group) -> None:
-            own = download([tensor])[0].float()
-            (mean,) = empty_on_host([tensor if tensor.dtype == own.dtype else own])
-            gradients = np.split(read(own).view(np.float32), np.cumsum(sizes[:-1], dtype=int))
-            group.average(gradients, read(mean).view(np.float32), residuals, activity)
-            store([tensor], [mean])
+            if tensor.is_cpu:
+                flat = tensor.float()
+                group.average((read(flat).view(np.float32), sizes), residuals, None, activity)
+                tensor.copy_(flat)
+                return
+            encoded = EncodedBucket(self._link.client.reduce_codecs("float32"), sizes)
+            carried = residuals.carried(sizes) if encoded.push.has_residual else None
+            sent, residual = encoded.push.encode(
+                tensor, part_of(carried, slice(0, len(tensor)), tensor.device)
+            )
+            with self._staging.lend(encoded.sizes, tensor) as (host, mean):
+                Filling([(host, sent)]).wait()
+                new = None if residual is None else OnDevice({0: residual})
+                group.average(encoded.lend(host, mean), residuals, new, activity)
+                self._staging.after_exchange()
+                tensor.copy_(encoded.mean(host, mean, tensor.device))
 
         return self._channel.submit(lambda group: handover.run(run, group), self._timeout)
 

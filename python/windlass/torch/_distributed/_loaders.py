@@ -18,8 +18,8 @@ from .. import _patches
 from .._compat import LoaderIterator, index_source_of, position_of, sampler_of
 from .._data._order import length_of
 from .._steps import examples_in
+from .._uncompiled import uncompiled
 from ._balancing import Balancing
-from ._uncompiled import uncompiled
 
 # The attributes of a loader's iterator that hold its `_Epoch`, and the sizes of its next batches.
 _EPOCH, _SIZES = "_windlass_epoch", "_windlass_sizes"

@@ -25,10 +25,10 @@ from .._compat import is_in_join, set_reducer_group, uses_python_reducer
 from .._steps import Closure
 from .._trainers import calling_trainer
 from .._transfer import future_for
+from .._uncompiled import uncompiled_methods
 from ._balancing import Balancing, is_movable
 from ._ddp import DdpReplica, Wrapped, identity_of, is_sharded
 from ._trainer import Trainer
-from ._uncompiled import uncompiled_methods
 from ._work import Waits, Work
 
 _USE_SYNC = "use `--mode sync` without `--sync-every`"

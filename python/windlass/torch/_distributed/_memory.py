@@ -1,15 +1,19 @@
 """Exposes tensors as contiguous bytes in host memory."""
 
 import contextlib
-from collections.abc import Iterable, Iterator, Sequence
+import threading
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from ..._state._memory import SHARED_BYTES_MIN
+from ..._windlass import Client
+from .._codecs import places_of
 from .._model._replica import dtype_name
-from .._transfer import download, empty_on_host, upload, wait_for_streams
+from .._transfer import Filling, PinnedMemory, download, empty_on_host, upload, wait_for_streams
 
 Bytes = NDArray[np.uint8]
 
@@ -100,3 +104,45 @@ class _Memory:
 
 def _view(tensor: torch.Tensor) -> Bytes:
     return np.asarray(_Memory(tensor)) if tensor.numel() else np.empty(0, np.uint8)
+
+
+class Staging:
+    """Host memory that the reductions of one process group use in turn, and that a server can reach."""
+
+    def __init__(self, client: Callable[[], Client]) -> None:
+        self._client, self._lock = client, threading.Lock()
+        self._memory: PinnedMemory | None = None
+
+    @contextlib.contextmanager
+    def lend(self, sizes: Sequence[int], tensor: torch.Tensor) -> Iterator[list[torch.Tensor]]:
+        """Yields bytes of these sizes, and then waits until the tensor's device has read them."""
+        places = places_of([size + -size % 8 for size in sizes])
+        with self._lock:
+            if self._memory is None or len(self._memory.array) < places[-1].stop:
+                self._memory = PinnedMemory(self._client(), places[-1].stop, [tensor])
+            try:
+                yield [
+                    torch.from_numpy(self._memory.array[p][:n]) for p, n in zip(places, sizes, strict=True)
+                ]
+            finally:
+                self.after_exchange()
+                wait_for_streams([tensor])
+
+    def after_exchange(self) -> None:
+        """Call this within `lend`, before the device reads a result."""
+        assert self._memory is not None
+        self._memory.after_exchange()
+
+    @contextlib.contextmanager
+    def updating(self, tensor: torch.Tensor) -> Iterator[Bytes]:
+        """Like the function of that name, through this memory if the tensor is large and on a device."""
+        if tensor.is_cpu or tensor.nbytes < SHARED_BYTES_MIN or self._lock.locked():
+            with updating(tensor) as data:
+                yield data
+            return
+        with self.lend([tensor.nbytes], tensor) as (host,):
+            elements = host.view(tensor.dtype)
+            Filling([(elements, tensor.reshape(-1))]).wait()
+            yield host.numpy()
+            self.after_exchange()
+            upload([tensor], [elements.view(tensor.shape)], is_final=True)

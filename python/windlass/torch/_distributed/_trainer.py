@@ -18,10 +18,10 @@ from .. import _patches, _privacy, _registry, _validation
 from .._compat import uses_python_reducer
 from .._patches import Function
 from .._steps import StepTracker, examples_in, loss_of
+from .._uncompiled import uncompiled
 from ._ddp import Hook, Wrapped
 from ._loaders import Loaders
 from ._rank import Rank
-from ._uncompiled import uncompiled
 
 
 class Trainer(Rank):

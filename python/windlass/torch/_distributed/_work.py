@@ -13,7 +13,7 @@ import torch.distributed as dist
 
 from ..._errors import with_hint
 from .._transfer import future_for
-from ._uncompiled import uncompiled_methods
+from .._uncompiled import uncompiled_methods
 
 # How long the exit of a script waits for a call that has been cut off.
 _STOP_SECONDS = 5

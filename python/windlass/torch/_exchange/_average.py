@@ -23,6 +23,7 @@ from ._flat import GradientLayout, GradientStates, own_gradient
 from ._in_place import Exchange
 from ._lockstep import Intent, Lockstep
 from ._loss import LossCheck, is_check_due
+from ._routes import Route, route_for
 from ._shown_loss import shown_loss
 from ._training import Training
 
@@ -45,6 +46,7 @@ class AverageTraining(Training):
         super().__init__(strategy, replica)
         self._structure = list(map(id, replica.parameters().values()))
         self._layout = GradientLayout(replica.parameters())
+        self._route: Route | None = None
         self._loss_check = LossCheck()
         self.lockstep = Lockstep(strategy, self._join_exchange, self.scheduler_steps.equalize)
         strategy.catch_up = self._catch_up
@@ -249,7 +251,9 @@ class AverageTraining(Training):
         may_accumulate = self.scheduler_steps.stepped_batches < _TELLING_STEPS or self.accumulates
         is_blind = may_accumulate and not all(prefetch.is_done for prefetch in self.prefetches)
         self.strategy.pace = self.strategy.pace._replace(needs_lockstep=is_blind or self.lockstep.is_lost)
-        return Exchange(self.strategy, layout, weight, self.steps.take_examples(), loss)
+        if self._route is None or self._route.layout is not layout:
+            self._route = route_for(layout, self.strategy.client)
+        return Exchange(self.strategy, self._route, weight, self.steps.take_examples(), loss)
 
     def _exchange(self, weight: int) -> None:
         self._finish(self._begin(self._current_layout(), weight, self.steps.loss_before_step()))
@@ -273,3 +277,4 @@ class AverageTraining(Training):
     def finish(self) -> None:
         self._early.stop()
         super().finish()
+        self._route = None

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from .. import _buckets
-from .._compat import unflattened, versions_of
+from .._compat import versions_of
 from .._model._replica import dtype_name
 
 # Returns a parameter's `grad`, which `watching_gradients` does not notice.
@@ -35,15 +35,6 @@ class GradientLayout:
         ]
         self.buckets = _buckets.buckets_of(self.parameters)
         self.is_on_host = all(parameter.is_cpu for parameter in self.parameters)
-        self._staging: dict[int, tuple[Tensor, list[Tensor]]] = {}
-
-    def staging(self, bucket: slice) -> tuple[Tensor, list[Tensor]]:
-        """Returns flat float32 memory for a bucket on the CPU, and its parts. All exchanges use the same."""
-        if bucket.start not in self._staging:
-            with torch.inference_mode(False):
-                flat = torch.empty(sum(self.lengths[bucket]), dtype=torch.float32, device="cpu")
-                self._staging[bucket.start] = flat, unflattened(flat, self.parameters[bucket])
-        return self._staging[bucket.start]
 
     def fits(self, named: Mapping[str, Tensor]) -> bool:
         """Whether these are still the same parameters, with the same traits."""
@@ -89,7 +80,7 @@ def gradient_of(parameter: Tensor) -> Tensor:
 
 
 def flatten(gradient: Tensor) -> Tensor:
-    """Returns a tensor on the host as flat float32, copying it only if necessary."""
+    """Returns a tensor as flat float32, copying it only if necessary."""
     gradient = gradient.to_dense()
     if gradient.is_complex():
         gradient = torch.view_as_real(gradient.resolve_conj())

@@ -1,6 +1,7 @@
 """Replaces the step of a PyTorch optimizer with a push to the servers' optimizer."""
 
 import contextlib
+import itertools
 from collections.abc import Callable
 from typing import Any
 
@@ -17,7 +18,7 @@ from .._steps import Closure
 from .._tables import _row_steps
 from .._transfer import download
 from ._early import ELEMENTS_MIN
-from ._flat import flatten, gradient_of
+from ._flat import flatten, gradient_of, own_gradient
 from ._optim import Hyperparameters
 from ._overlap import Overlap
 from ._training import Training
@@ -54,9 +55,19 @@ class GradientsTraining(Training):
         changes.enter_context(_patches.replaced_step(optimizer, self._step))
 
     def _parameters(self) -> dict[str, torch.Tensor]:
-        return {
-            name: p for name, p in self.replica.parameters().items() if name in self.strategy.variables.places
-        }
+        parameters, places = self.replica.parameters(), self.strategy.variables.places
+        return dict(itertools.compress(parameters.items(), map(places.__contains__, parameters)))
+
+    def _warn_about_unused(self, parameters: dict[str, torch.Tensor]) -> None:
+        proxies = {id(module.proxy) for module in self.replica.proxy_owners}
+        if unused := next(
+            (n for n, p in parameters.items() if p.grad is None and id(p) not in proxies), None
+        ):
+            warn(
+                "unused-parameter",
+                f"{unused} has no gradient, but the servers still apply weight decay and momentum to it",
+                hint=f"to skip it as PyTorch does, {use_updates()}",
+            )
 
     def _on_state_read(self, _: Optimizer) -> None:
         if not self.replica.state.is_busy:
@@ -111,19 +122,14 @@ class GradientsTraining(Training):
         self.strategy.before_step()
         self.strategy.check_unedited()
         _row_steps.step(self._optimizer)
-        proxies = {id(module.proxy) for module in self.replica.proxy_owners}
-        if unused := next(
-            (n for n, p in parameters.items() if p.grad is None and id(p) not in proxies), None
-        ):
-            warn(
-                "unused-parameter",
-                f"{unused} has no gradient, but the servers still apply weight decay and momentum to it",
-                hint=f"to skip it as PyTorch does, {use_updates()}",
-            )
+        if type(None) in map(type, map(own_gradient, parameters.values())):
+            self._warn_about_unused(parameters)
         self.steps.on_optimizer_step(self._optimizer)
         if self._overlap is not None:
             self._complete_overlap(self._overlap, lr)
-        if self._overlap is None:
+        if self._overlap is None and not self.strategy.launcher.syncs_in_background:
+            self.strategy.push(None, self.steps.take_examples(), lr, self.steps.loss)
+        elif self._overlap is None:
             copies = download([gradient_of(p) for p in parameters.values()], torch.Tensor.to_dense)
             gradients = {name: flatten(copy).numpy() for name, copy in zip(parameters, copies, strict=True)}
             self.strategy.push(gradients, self.steps.take_examples(), lr, self.steps.loss)

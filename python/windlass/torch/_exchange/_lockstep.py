@@ -27,7 +27,7 @@ class Lockstep:
     def __init__(
         self, strategy: Average, sit_out: Callable[[], None], on_meeting: Callable[[], None]
     ) -> None:
-        """`sit_out` joins another worker's exchange. All call `on_meeting` at a step that one has waited at."""
+        """`sit_out` joins another worker's exchange. All call `on_meeting` at a step that one awaited."""
         self._strategy, self._sit_out, self._on_meeting = strategy, sit_out, on_meeting
         # This is the same on all workers.
         self.is_required = False

@@ -1,7 +1,6 @@
 """Overlaps communication with computation by sending gradients during the backward pass."""
 
 import functools
-import itertools
 import threading
 from collections import deque
 from collections.abc import Callable
@@ -63,15 +62,15 @@ class Overlap:
 
     def _copy(self, index: int, gradient: torch.Tensor) -> None:
         if gradient.is_cpu:
-            return self._store(index, gradient)
+            self._views[index].copy_(flatten(gradient))
+            return self._mark_ready(index)
         self._checksums[index] = checksum(gradient.to_dense())
-        self._queue.put([gradient])
+        self._queue.put([gradient], self._views[index], lambda bucket: flatten(bucket[0]))
         self._queued.append(index)
-        for arrived in self._queue.take_arrived():
-            self._store(self._queued.popleft(), arrived)
+        for _ in range(self._queue.take_arrived()):
+            self._mark_ready(self._queued.popleft())
 
-    def _store(self, index: int, gradient: torch.Tensor) -> None:
-        self._views[index].copy_(flatten(gradient))
+    def _mark_ready(self, index: int) -> None:
         self._ready.add(index)
         while self._ready_from - 1 in self._ready:
             self._ready_from -= 1
@@ -89,8 +88,8 @@ class Overlap:
         computed = sorted({*self._ready, *self._checksums})
         for index in set(range(len(self._named))).difference(computed):
             self._copy(index, gradient_of(self._named[index][1]))
-        for arrived in itertools.chain.from_iterable(self._queue.take_rest()):
-            self._store(self._queued.popleft(), arrived)
+        for _ in range(sum(self._queue.take_rest())):
+            self._mark_ready(self._queued.popleft())
         for index, is_same in zip(computed, download([self._is_same(i) for i in computed]), strict=True):
             if not is_same:
                 name, _ = self._named[index]

@@ -1,6 +1,8 @@
 """Moves tensors between the processes of an island, through the script's default process group."""
 
+import operator
 from collections import OrderedDict
+from collections.abc import Sequence
 from typing import Any, TypeVar
 
 import torch
@@ -10,6 +12,7 @@ from torch import Tensor
 from ..._errors import refused
 from ..._runtime._launcher import processes_per_worker
 from ..._state._devices import is_dtensor
+from .. import _buckets, _compat
 from .._model._replica import local_part
 from .._transfer import upload
 
@@ -77,6 +80,17 @@ def leaders(tensor: Tensor) -> Tensor:
     if size() > 1:
         dist.broadcast(buffer, 0)
     return buffer
+
+
+def broadcast_each(tensors: Sequence[Tensor]) -> None:
+    """Gives tensors that are not sharded the leader's contents, in buckets."""
+    if size() == 1 or not tensors:
+        return
+    contents = list(map(_buckets.data_of, tensors))
+    if "cpu" in dist.get_backend_config() or not any(map(operator.attrgetter("is_cpu"), contents)):
+        return _compat.broadcast_coalesced(contents, _buckets.DEVICE_BYTES)
+    for tensor in contents:
+        tensor.copy_(leaders(tensor))
 
 
 def _device_for(tensor: Tensor) -> torch.device:

@@ -2,7 +2,7 @@
 
 import contextlib
 import functools
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -67,8 +67,20 @@ class IslandReplica(TorchReplica):
             module.reshard()
 
     def packer(self, layout: FlatLayout, indices: Mapping[str, int]) -> Packer:
-        """The other processes take part only in `read` and `write`."""
-        return Packer(self, layout, indices)
+        """The processes that hold shards take part only in `read` and `write`."""
+        return Packer(self, layout, indices) if self.is_sharded else super().packer(layout, indices)
+
+    @contextlib.contextmanager
+    def writing(self, names: Collection[str], tensors: Collection[Tensor]) -> Iterator[None]:
+        with super().writing(names, tensors):
+            yield
+        if names:
+            self._island.tell(self._follow_write, "\n".join(names))
+            _group.broadcast_each(list(tensors))
+
+    def _follow_write(self, names: str) -> None:
+        with _weight_copies.moving_along(tensors := self.tensors_named(names.splitlines())):
+            _group.broadcast_each(tensors)
 
     def _saved(self) -> dict[str, Tensor]:
         if not self._fixed_saved:

@@ -3,7 +3,7 @@
 import contextlib
 import weakref
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
 import numpy as np
@@ -16,18 +16,18 @@ from ..._errors import note, warn
 from ..._runtime._island import Island
 from ..._state import _random, _tree
 from ..._state._devices import is_dtensor
-from ..._state._replica import Kind, Loss
+from ..._state._replica import Loss
 from ..._strategies import Average
 from .. import _registry
 from .._compat import version_of
 from .._exchange._events import TrainingEvents
-from .._exchange._flat import GradientLayout
-from .._exchange._in_place import Exchange
+from .._exchange._flat import GradientLayout, GradientStates
 from .._exchange._training import Training
 from .._model._measures import checksum
 from .._model._replica import local_part
 from .._steps import Closure
 from .._transfer import download
+from ._average import IslandAverage
 from ._replica import IslandReplica
 from ._sampling import record_whole_loaders
 
@@ -62,6 +62,10 @@ class IslandTraining(TrainingEvents):
         self._are_gradients_averaged = False
         # The parameters whose gradients have been compared between the processes.
         self._compared: set[str] = set()
+        self._average, self._overlaps = IslandAverage(island, replica), False
+        self._layout: GradientLayout | None = None
+        # The results of `_reduced` by the wrappers that reduce, and that of `_trained` under None.
+        self._selections: dict[object, dict[str, torch.Tensor]] = {}
         island.expose(self)
 
     def on_batch(self, epoch: object, scale: float) -> None:
@@ -128,57 +132,68 @@ class IslandTraining(TrainingEvents):
             if self.island.is_leader:
                 record_whole_loaders()
             self.island.run_on_leader("calling backward()", lambda: self.leading.strategy.prepare())
-        parameters = self.replica.parameters() if self.averages else {}
-        before = {name: _gradient_state(parameter) for name, parameter in parameters.items()}
-        with _scaled(roots, self._scale):
+        reduced = self._reduced() if self.averages and not self.is_accumulating else {}
+        before, leader = self._gradient_states(reduced), None
+        if self.island.is_leader:
+            leader = self.leading, self.leading.steps.loss_before_step(loss)
+        overlapping = self._average.overlapping(reduced, self._wrappers, leader)
+        with (
+            _scaled(roots, self._scale),
+            overlapping if reduced and self._overlaps else contextlib.nullcontext(),
+        ):
             if self.island.is_leader:
-                reported = self.leading.steps.loss_before_step(loss)
                 self.leading.backward(run_backward, roots, loss)
             else:
                 run_backward()
         self._unused -= Counter(self._unused.keys())
-        after = {name: _gradient_state(parameter) for name, parameter in parameters.items()}
-        changed = {
-            n for n, (old, version) in before.items() if after[n][0] is not old or after[n][1] != version
-        }
-        reduced = self._reduced_names() if changed and not self.is_accumulating else []
-        if changed.intersection(reduced):
-            self.island.run_on_leader("averaging gradients", lambda: self._average(reduced, reported))
-        self._are_gradients_averaged = bool(reduced) and reduced == self.replica.names_of(Kind.PARAMETER)
+        if has_changed := any(before.changes(self._gradient_states(reduced))):
+            self.island.run_on_leader(
+                "averaging gradients", lambda: self._exchange(reduced, leader and leader[1])
+            )
+        self._are_gradients_averaged = has_changed and reduced is self._trained()
 
-    def _reduced_names(self) -> list[str]:
-        """Returns the parameters whose gradients the last backward pass has averaged within the island."""
+    def _gradient_states(self, named: dict[str, torch.Tensor]) -> GradientStates:
+        states = GradientStates.of(named.values())
+        if not self.replica.is_sharded:
+            return states
+        # FSDP accumulates into a gradient's shard, which leaves the version of the DTensor as it is.
+        with torch.no_grad():
+            return states._replace(
+                versions=[0 if g is None else version_of(local_part(g)) for g in states.gradients]
+            )
+
+    def _trained(self) -> dict[str, torch.Tensor]:
+        """Returns the trained parameters, in the same object for as long as they stay the same."""
+        parameters = self.replica.parameters()
+        if self._layout is None or not self._layout.fits(parameters):
+            self._layout = GradientLayout(parameters)
+            self._selections = {None: {name: p for name, p in parameters.items() if p.requires_grad}}
+        return self._selections[None]
+
+    def _reduced(self) -> dict[str, torch.Tensor]:
+        """Like `_trained`, for those whose gradients a backward pass now averages within the island."""
         # Both attributes are False within `no_sync`.
-        synchronized = {
-            id(parameter)
-            for wrapper in self._wrappers
-            if wrapper.require_backward_grad_sync and wrapper.require_forward_param_sync
-            for parameter in wrapper.parameters()
-        }
-        trained = ((name, p) for name, p in self.replica.parameters().items() if p.requires_grad)
-        return [name for name, p in trained if is_dtensor(p) or id(p) in synchronized]
+        wrappers = [
+            w for w in self._wrappers if w.require_backward_grad_sync and w.require_forward_param_sync
+        ]
+        trained, key = self._trained(), frozenset(map(weakref.ref, wrappers))
+        if key not in self._selections:
+            wrapped = {id(parameter) for wrapper in wrappers for parameter in wrapper.parameters()}
+            reduced = {name: p for name, p in trained.items() if is_dtensor(p) or id(p) in wrapped}
+            self._selections[key] = trained if len(reduced) == len(trained) else reduced
+        return self._selections[key]
 
-    def _average(self, names: list[str], loss: Loss | None) -> None:
-        strategy, parameters = self.leading.strategy, self.replica.parameters()
+    def _exchange(self, named: dict[str, torch.Tensor], loss: Loss | None) -> None:
+        strategy = self.leading.strategy
         assert isinstance(strategy, Average)
-        self._compare_gradients(names)
-        # These stand in for the parameters, and take no memory.
-        holders = {
-            name: torch.empty((), dtype=parameters[name].dtype, device="cpu").expand(parameters[name].shape)
-            for name in names
-        }
-        for holder in holders.values():
-            holder.requires_grad_()
-        for name, gradient in self.replica.read_gradients(names).items():
-            holders[name].grad = gradient
-        exchange = Exchange(strategy, GradientLayout(holders), 1, self.leading.steps.take_examples(), loss)
-        exchange.finish(self.replica.state.optimizers())
-        self.replica.write_gradients({name: h.grad for name, h in holders.items() if h.grad is not None})
+        self._compare_gradients(named)
+        self._average.finish(self.leading, named, loss)
         strategy.average_statistics(self._scale)
 
-    def _compare_gradients(self, names: list[str]) -> None:
-        if not (new := [name for name in names if name not in self._compared]):
+    def _compare_gradients(self, names: Collection[str]) -> None:
+        if self._compared.issuperset(names):
             return
+        new = [name for name in names if name not in self._compared]
         self._compared.update(new)
         own, *others = self.island.call(self._gradient_checksums, new)
         if differing := [name for name in own if any(other.get(name) != own[name] for other in others)]:
@@ -205,15 +220,15 @@ class IslandTraining(TrainingEvents):
         return None if closure is None else lambda: self._run_closure(closure, optimizer)
 
     def _complete_gradients(self) -> None:
-        names = self.replica.names_of(Kind.PARAMETER)
+        names = self._trained()
         self._compare_gradients(names)
         if self.averages and not self._are_gradients_averaged:
-            if self._reduced_names() != names:
+            if self._reduced() is not names:
                 note(
                     "gradients that neither DDP nor FSDP2 reduces are averaged over the workers only in "
                     "optimizer.step(), so any clipping before that applies to each worker's own gradient"
                 )
-            self._average(names, self.leading.steps.loss_before_step())
+            self._exchange(names, self.leading.steps.loss_before_step())
 
     def _run_closure(self, closure: Closure, optimizer: Optimizer) -> Any:
         loss = closure()
@@ -230,17 +245,17 @@ class IslandTraining(TrainingEvents):
         return torch.full_like(own, self.island.combine("comparing losses", float(own) * self._scale, mean))
 
     def after_step(self, optimizer: Optimizer) -> None:
-        def lead() -> bool:
+        def lead() -> tuple[bool, bool]:
             with self._without_prefetched():
                 self.leading.after_step(optimizer)
             if not self._unused:
                 self.end_postponed(is_in_step=True)
-            return self.leading.strategy.is_over
+            return self.leading.strategy.is_over, self._average.allows_overlap(self.leading)
 
         self.step_count, self._are_gradients_averaged = self.step_count + 1, False
         if not self.island.is_leader:
             self.replica.state.count_step(optimizer)
-        self.is_over = self.island.run_on_leader("completing a step", lead)
+        self.is_over, self._overlaps = self.island.run_on_leader("completing a step", lead)
 
     @contextlib.contextmanager
     def _without_prefetched(self) -> Iterator[None]:
@@ -265,12 +280,6 @@ class IslandTraining(TrainingEvents):
         if not has_secrets:
             _random.end_secrecy()
         _random.reseed(*seeds)
-
-
-@torch.no_grad()
-def _gradient_state(parameter: torch.Tensor) -> tuple[torch.Tensor | None, int]:
-    """FSDP accumulates into a gradient's shard, which leaves the version of the DTensor as it is."""
-    return parameter.grad, 0 if parameter.grad is None else version_of(local_part(parameter.grad))
 
 
 @contextlib.contextmanager

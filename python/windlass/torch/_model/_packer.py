@@ -1,5 +1,6 @@
-"""Copies the tensors of a PyTorch model bucket by bucket, and computes their update on their device."""
+"""Copies the tensors of a PyTorch model bucket by bucket."""
 
+import operator
 from collections import deque
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
@@ -11,16 +12,19 @@ from torch import Tensor
 from ..._errors import note
 from ..._state import _tree
 from ..._state._layout import Flat, FlatLayout
-from ..._state._packer import Correction, Packer, resized
+from ..._state._measures import is_finite
+from ..._state._memory import HostMemory
+from ..._state._packer import Packer, resized
+from ..._windlass import Client
 from .. import _buckets, _transfer
+from .._codecs import TEMPORARIES
 
 if TYPE_CHECKING:
     from ._replica import TorchReplica
 
-# The temporary copies of the largest bucket during a subtraction.
-_TEMPORARIES = 4
 # A script may need more memory later, such as for a longer batch, so this fraction of what is free stays so.
 _SPARED_FRACTION = 0.5
+_is_cpu, _gradient_of = operator.attrgetter("is_cpu"), operator.attrgetter("grad")
 
 
 class TorchPacker(Packer):
@@ -100,7 +104,7 @@ class TorchPacker(Packer):
 
     def write(self, flat: Flat) -> None:
         if self.indices:
-            with self._replica.writing(tensors := self._tensors()):
+            with self._replica.writing(self.indices, tensors := self._tensors()):
                 self._write(tensors, flat)
 
     def _write(self, tensors: list[Tensor], flat: Flat) -> None:
@@ -113,91 +117,47 @@ class TorchPacker(Packer):
         for group, place in self._contents(tensors):
             _transfer.upload_flat(group, torch.from_numpy(flat[place]))
 
-    def on_device(self, copies: int, workers: int) -> Packer:
+    def differs(self, base: Flat) -> bool:
+        tensors = self._tensors() if self.indices else []
+        if not all(map(_is_cpu, tensors)):
+            return super().differs(base)
+        pairs = ((_buckets.flat_of(group), base[place]) for group, place in self._contents(tensors))
+        return not all(np.array_equal(flat.float().numpy(), expected) for flat, expected in pairs)
+
+    def _gradients(self, tensors: list[Tensor]) -> Iterator[tuple[Tensor, slice]]:
+        """Yields the flat gradient of each bucket."""
+        for bucket, place in self._buckets:
+            gradients: list[Any] = list(map(_gradient_of, tensors[bucket]))
+            if type(None) in map(type, gradients):
+                pairs = zip(tensors[bucket], gradients, strict=True)
+                gradients = [torch.zeros_like(tensor) if own is None else own for tensor, own in pairs]
+            flat = _buckets.flat_of(gradients)
+            yield torch.view_as_real(flat.resolve_conj()).view(-1) if flat.is_complex() else flat, place
+
+    def read_gradients(self, update: Flat) -> bool:
+        pairs = ((torch.from_numpy(update[p]), flat.float()) for flat, p in self._gradients(self._tensors()))
+        _transfer.Filling(pairs).wait()
+        return all(is_finite(update[span]) for span in self.spans)
+
+    def allocate(self, client: Client) -> HostMemory:
+        return _transfer.PinnedMemory(client, 4 * self._layout.size, self._tensors())
+
+    def on_device(self, client: Client, copies: int, workers: int) -> Packer:
+        from ._device_packer import TorchDevicePacker
+
         sizes: dict[torch.device, list[int]] = {}
         for group, place in self._contents(self._tensors()):
             if not group[0].is_cpu:
                 sizes.setdefault(group[0].device, []).append(4 * (place.stop - place.start))
+        copies += TorchDevicePacker.copies_for_codecs(client)
         for device, own in sizes.items():
             if (free := _transfer.free_bytes(device)) is None:
                 return self
-            needed = copies * sum(own) + _TEMPORARIES * max(own)
+            needed = copies * sum(own) + TEMPORARIES * max(own)
             if workers * needed > (1 - _SPARED_FRACTION) * free:
                 note(
                     f"the CPU computes this worker's updates, which is slower, because {device} cannot spare "
                     f"another {needed / 1e6:,.0f} MB"
                 )
                 return self
-        return DevicePacker(self._replica, self._layout, self.indices) if sizes else self
-
-
-class DevicePacker(TorchPacker):
-    """The twin of the loops in `look_ahead.rs`. It keeps the base, and any previous step, on the device."""
-
-    def __init__(self, replica: "TorchReplica", layout: FlatLayout, indices: Mapping[str, int]) -> None:
-        super().__init__(replica, layout, indices)
-        # These have a flat tensor for each bucket, or none.
-        self._base: list[Tensor] = []
-        self._previous: list[Tensor] = []
-        self._uploads = _transfer.QueuedWork([])
-
-    # A step changes `_previous` in place, so that must never be an inference tensor.
-    @torch.inference_mode(False)
-    def _regroup(self, tensors: list[Tensor]) -> None:
-        super()._regroup(tensors)
-        if self._previous:
-            # A script may move or convert its model for a while, and the servers are still ahead afterward.
-            flat = torch.cat([step.cpu() for step in self._previous])
-            parts = torch.split(flat, [place.stop - place.start for _, place in self._buckets])
-            devices = (tensors[bucket.start].device for bucket, _ in self._buckets)
-            self._previous = [part.to(device) for part, device in zip(parts, devices, strict=True)]
-
-    def forget_base(self) -> None:
-        self._base = []
-
-    def allocate(self) -> Flat | None:
-        return _transfer.pinned_floats(self._layout.size, self._tensors())
-
-    def wait(self) -> None:
-        self._uploads.wait_unless_done()
-
-    def _write(self, tensors: list[Tensor], flat: Flat) -> None:
-        self._base = []
-        for group, place in self._contents(tensors):
-            self._base.append(_uploaded(flat[place], group[0].device).to(group[0].dtype))
-            _buckets.fill(group, self._base[-1])
-        self._uploads = _transfer.QueuedWork(self._base)
-
-    @torch.inference_mode(False)
-    def subtract(self, update: Flat, base: Flat, correction: Correction) -> float:
-        groups = list(self._contents(self._tensors()))
-        if not self._base:
-            self._base = [_uploaded(base[place], group[0].device) for group, place in groups]
-        look_ahead, steps, momentum = correction
-        planned = factor, previous_lead, lead = look_ahead.plan(steps, momentum)
-        if lead is None:
-            self._previous = []
-        elif not self._previous:
-            look_ahead.forget_step()
-            planned = factor, previous_lead, lead = look_ahead.plan(steps, momentum)
-            self._previous = [torch.zeros_like(flat, dtype=torch.float32) for flat in self._base]
-        target, filling, sums = torch.from_numpy(update), _transfer.Filling(), []
-        for index, (group, place) in enumerate(groups):
-            step = self._base[index].float() - _buckets.flat_of(group).float()
-            previous = step if lead is None else self._previous[index]
-            sums.append(torch.stack([step.dot(previous), step.dot(step)]))
-            if lead is not None:
-                self._previous[index], step = step, previous.mul_(-previous_lead).add_(step, alpha=factor)
-            elif factor != 1:
-                step *= factor
-            filling.add(target[place], step)
-        product, square = torch.stack(_transfer.download(sums)).double().sum(0).tolist()
-        filling.wait()
-        look_ahead.record(planned, (product, square), momentum)
-        return float(square**0.5)
-
-
-def _uploaded(flat: Flat, device: torch.device) -> Tensor:
-    copy = torch.empty(len(flat), dtype=torch.float32, device=device)
-    _transfer.upload([copy], [torch.from_numpy(flat)], is_final=True)
-    return copy
+        return TorchDevicePacker(self._replica, self._layout, self.indices, client) if sizes else self

@@ -179,8 +179,7 @@ class TorchReplica(Replica):
             self._cacheable, self._cache = set(), {}
 
     def write(self, arrays: Mapping[str, NDArray[Any]]) -> None:
-        self.writes += 1
-        self._cache.clear()
+        self._count_write()
         self._store(list(arrays), [_from_numpy(array) for array in arrays.values()])
 
     def _store(self, names: list[str], sources: list[torch.Tensor]) -> None:
@@ -189,10 +188,17 @@ class TorchReplica(Replica):
         with _weight_copies.moving_along(targets := [tensors[name] for name in names]):
             upload([target.data for target in targets], sources)
 
-    def writing(self, tensors: Collection[torch.Tensor]) -> contextlib.AbstractContextManager[None]:
-        """Within the block, a packer does what `write` does."""
+    def _count_write(self) -> None:
         self.writes += 1
         self._cache.clear()
+
+    def writing(
+        self, names: Collection[str], tensors: Collection[torch.Tensor]
+    ) -> contextlib.AbstractContextManager[None]:
+        """Within the block, a packer does what `write` does to the tensors with these names, if any."""
+        if not names:
+            return contextlib.nullcontext()
+        self._count_write()
         return _weight_copies.moving_along(tensors)
 
     def packer(self, layout: FlatLayout, indices: Mapping[str, int]) -> Packer:

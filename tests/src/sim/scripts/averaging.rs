@@ -117,7 +117,7 @@ async fn perform(client: &mut Client<'_>, oracle: &Oracle, index: usize, compres
             let (context, mut out) = (client.context(None, "averaging"), vec![7.0; elements.len()]);
             // Mix in-place and out-of-place reduces in the same call.
             let gathered = if work.is_some() && !(index + position).is_multiple_of(3) {
-                let call = InPlace { lengths, precisions: Vec::new(), weight: *weight, work };
+                let call = InPlace { lengths, precisions: Vec::new(), weight: *weight, work, residual: None };
                 let (call, (lent, returned)) =
                     (Collective::reduce_in_place(context, call, compressor), lend(&pieces));
                 let gathered = client.call_while_supplying(call, lent, input.note).await;

@@ -67,7 +67,7 @@ pub(super) struct PieceSpan {
     /// The element range within the piece.
     pub(super) range: Range<usize>,
     /// Where the piece starts among the elements of all pieces.
-    offset: usize,
+    pub(super) offset: usize,
 }
 
 impl PieceSpan {

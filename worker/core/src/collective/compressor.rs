@@ -3,12 +3,15 @@
 //! A `Compressor` carries the residual from one call to the next. It commits a new residual only when a call
 //! finishes and its gradient has contributed to the mean, so a chunk that is resent has identical bytes.
 
+use std::sync::Arc;
+
 use windlass_common::blob::bytes_of_floats;
 use windlass_common::codec::{Codec, CodecScratch, Precision, PreparedCodec, Rounding};
 use windlass_common::ids::WorkerId;
 use windlass_common::rng::RngPurpose;
 
 use super::chunking::PieceSpan;
+use crate::device::{CarriedResidual, DeviceFloats};
 
 /// The codec state of one worker's gradient reduces.
 #[derive(Clone, Debug, Default)]
@@ -23,6 +26,10 @@ pub struct Compressor {
     lengths: Vec<usize>,
     /// The accumulated compression error of each element, which is added to the next gradient.
     residual: Vec<f32>,
+    /// Takes the place of `residual` if a device has encoded the latest gradient.
+    on_device: Option<Arc<dyn DeviceFloats>>,
+    /// Takes the place of `next_residual` if a device encodes the current one.
+    next_on_device: Option<Arc<dyn DeviceFloats>>,
     /// The tensor lengths of the call in progress. For that call, `corrected_gradient` is the gradient plus
     /// the residual, and `next_residual` is the new residual.
     next_lengths: Vec<usize>,
@@ -54,7 +61,7 @@ impl Compressor {
         let lengths = self.lengths.iter().map(|&len| len as u64);
         let numbers = [self.calls, self.lengths.len() as u64].into_iter().chain(lengths);
         let mut bytes = Vec::from_iter(numbers.flat_map(u64::to_le_bytes));
-        bytes.extend_from_slice(bytes_of_floats(&self.residual));
+        bytes.extend_from_slice(bytes_of_floats(self.downloaded().as_ref().unwrap_or(&self.residual)));
         bytes
     }
 
@@ -65,14 +72,36 @@ impl Compressor {
     pub fn restore(&mut self, bytes: &[u8]) -> Result<(), String> {
         let parsed = if bytes.is_empty() { Some(Default::default()) } else { parse_saved_state(bytes) };
         (self.calls, self.lengths, self.residual) = parsed.ok_or("these bytes are not saved residuals")?;
+        self.on_device = None;
         Ok(())
     }
 
-    /// Begins a call with tensors of these lengths.
-    pub(super) fn begin(&mut self, lengths: &[usize]) {
+    /// Returns what a device has to add to the next gradients, which have these lengths.
+    pub fn carried_residual(&self, lengths: &[usize]) -> CarriedResidual {
+        match &self.on_device {
+            _ if self.lengths != lengths => CarriedResidual::None,
+            Some(residual) => CarriedResidual::OnDevice(Arc::clone(residual)),
+            None => CarriedResidual::OnHost(self.residual.clone()),
+        }
+    }
+
+    fn downloaded(&self) -> Option<Vec<f32>> {
+        let (on_device, mut residual) = (self.on_device.as_ref()?, vec![0.0; self.lengths.iter().sum()]);
+        on_device.download(&mut residual);
+        Some(residual)
+    }
+
+    /// Begins a call with tensors of these lengths. A device that encodes all of them passes their new residual.
+    pub(super) fn begin(&mut self, lengths: &[usize], on_device: Option<Arc<dyn DeviceFloats>>) {
         (self.next_lengths, self.has_residual) = (lengths.to_vec(), self.lengths == lengths);
         self.prepared_codecs.clear();
-        if self.codec.is_biased() {
+        self.next_on_device = on_device;
+        if self.next_on_device.is_some() {
+            self.next_residual = Vec::new();
+        } else if self.codec.is_biased() {
+            if let Some(residual) = self.downloaded() {
+                (self.residual, self.on_device) = (residual, None);
+            }
             let total = lengths.iter().sum();
             self.corrected_gradient.clear();
             self.corrected_gradient.reserve_exact(total);
@@ -108,6 +137,11 @@ impl Compressor {
         true
     }
 
+    /// Passes over the call's next tensor, which a device has encoded.
+    pub(super) fn skip(&mut self) {
+        self.prepared_codecs.push(PreparedCodec::F32);
+    }
+
     /// Appends the encoding of a span of a prepared tensor. Encoding it again gives the same bytes.
     pub(super) fn encode(&mut self, span: &PieceSpan, piece: &[f32], payload: &mut Vec<u8>) {
         let (chosen, start) = (self.prepared_codecs[span.piece], span.range.start as u64);
@@ -126,6 +160,7 @@ impl Compressor {
 
     /// Ends a call. The state changes only if the gradient contributed to the mean.
     pub(super) fn finish(&mut self, was_applied: bool) {
+        let on_device = self.next_on_device.take();
         if !was_applied {
             return;
         }
@@ -133,6 +168,7 @@ impl Compressor {
         if self.codec.is_biased() {
             std::mem::swap(&mut self.residual, &mut self.next_residual);
             std::mem::swap(&mut self.lengths, &mut self.next_lengths);
+            self.on_device = on_device;
         }
     }
 }

@@ -7,7 +7,7 @@ use futures_util::FutureExt;
 use windlass_common::ids::WorkerId;
 use windlass_common::records::Milestone;
 use windlass_common::wire::{self, CallWork, ModelVariable, WorkerReport};
-use windlass_worker_core::collective::{Compressor, Gathered, Reduce, Tensors};
+use windlass_worker_core::collective::{Compressor, Gathered, InPlace, Piece, Reduce, Tensors};
 
 use super::{BlockingClient, reclaim_client};
 use crate::client::error::ClientError;
@@ -236,19 +236,18 @@ impl BlockingGroup {
         self.group.set_timeout(timeout);
     }
 
-    /// The blocking version of [`Group::reduce`].
+    /// The blocking version of [`Group::reduce_in_place`].
     ///
     /// # Errors
     /// The same as for the async version.
-    pub fn reduce(
+    pub fn reduce_in_place(
         &mut self,
-        input: Reduce<'_>,
-        out: &mut [f32],
+        input: (InPlace, Vec<Piece>),
         compressor: &mut Compressor,
         tag: &str,
     ) -> Result<Gathered, ClientError> {
         self.driver.check_not_forked()?;
-        self.driver.drive(self.group.reduce(input, out, compressor, tag))
+        self.driver.drive(self.group.reduce_in_place(input, compressor, tag))
     }
 
     /// The blocking version of [`Group::gather`].

@@ -29,7 +29,7 @@ pub(crate) use windlass_transport::FrameError;
 /// Returns a receiver for the frames of a stream.
 pub(crate) fn receiver(stream: RecvStream) -> FrameReceiver {
     let stream = OrderedStream::new(stream, true, &WindowSlot::default(), &Arc::new(Lanes));
-    FrameReceiver::new(stream, Arc::default(), Arc::default())
+    FrameReceiver::new(stream, Arc::default(), Arc::default(), &WindowSlot::default())
 }
 
 /// Returns the chunks of a stream, after reassembly and with its records resolved.

@@ -22,8 +22,7 @@ const OWN: u64 = RecvStream::ID + 1;
 static CONTENTS: LazyLock<Vec<u8>> =
     LazyLock::new(|| Vec::from_iter((0..PAGES as u8).map(|page| [page; PAGE_BYTES])).into_flattened());
 static MEMORY: LazyLock<File> = LazyLock::new(|| {
-    let file = tempfile::tempfile().unwrap();
-    file.set_len((CONTROL_BYTES + WINDOW_BYTES) as u64).unwrap();
+    let file = shared_memory::allocate();
     file.write_all_at(&CONTENTS, CONTROL_BYTES as u64).unwrap();
     file
 });

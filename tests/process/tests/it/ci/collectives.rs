@@ -360,6 +360,7 @@ fn an_in_place_reduce_survives_a_slow_backward_pass_and_a_new_connection() {
             precisions: Vec::new(),
             weight: f64::from(rank + 1),
             work: None,
+            residual: None,
         };
         let mut reduce = InPlaceReduce::new(input, "averaging gradients");
         reduce.send(&mut client, first).unwrap();
@@ -435,7 +436,13 @@ fn a_call_that_its_node_stops_adding_up_has_the_same_result() {
             let (mut first, returned) = lend(&Vec::from_iter(all[rank as usize].chunks(300_000)));
             let later = first.split_off(1);
             let mut reduce = InPlaceReduce::new(
-                InPlace { lengths: vec![300_000; 2], precisions: Vec::new(), weight: 1.0, work: None },
+                InPlace {
+                    lengths: vec![300_000; 2],
+                    precisions: Vec::new(),
+                    weight: 1.0,
+                    work: None,
+                    residual: None,
+                },
                 "averaging",
             );
             reduce.send(&mut client, first).unwrap();

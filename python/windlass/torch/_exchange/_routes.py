@@ -1,0 +1,235 @@
+"""Takes buckets of gradients to the memory in which they are averaged, and their means back.
+
+A route belongs to one `GradientLayout`, and keeps its memory from one exchange to the next.
+"""
+
+import abc
+import functools
+import operator
+import weakref
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from ..._state._layout import Flat
+from ..._state._memory import HostMemory
+from ..._state._replica import Loss
+from ..._strategies.average import Bucket
+from ..._windlass import Client
+from .. import _buckets
+from .._codecs import Coding, OnDevice, has_twin, part_of, places_of
+from .._compat import copy_each, owns_memory, unflattened
+from .._transfer import DownloadQueue, PinnedMemory, QueuedWork, uploaded
+from ._flat import GradientLayout, flatten
+
+is_sparse = operator.attrgetter("is_sparse")
+
+
+class Route(abc.ABC):
+    """The buckets of one exchange after the other. They are put, and arrive on the host, in order."""
+
+    # The gradients' new residual, if a device computes one. It is complete when all buckets have arrived.
+    residual: OnDevice | None = None
+    # The loss of the exchange, which is on the host once the first bucket is.
+    loss: Loss | None = None
+
+    def __init__(self, layout: GradientLayout) -> None:
+        self.layout = layout
+        self._lengths = [layout.lengths[bucket] for bucket in layout.buckets]
+        self._places = places_of(list(map(sum, self._lengths)))
+
+    @abc.abstractmethod
+    def begin(self, loss: Loss | None) -> None:
+        """Begins an exchange."""
+
+    @abc.abstractmethod
+    def put(self, index: int, gradients: list[Tensor], may_overwrite: bool) -> None:
+        """Adds the next bucket. With `may_overwrite`, the mean may be written straight into a gradient."""
+
+    @abc.abstractmethod
+    def take_arrived(self) -> list[Bucket]:
+        """Returns the next buckets that are on the host, without waiting."""
+
+    def take_rest(self) -> Iterator[list[Bucket]]:
+        """Yields the remaining buckets as they arrive."""
+        yield self.take_arrived()
+
+    @abc.abstractmethod
+    def mean(self, index: int) -> Tensor:
+        """Returns the flat mean of a bucket on its device, after the exchange."""
+
+    def store(self, index: int, gradients: list[Tensor]) -> None:
+        """Copies that mean into dense gradients."""
+        _buckets.fill(gradients, self.mean(index))
+
+    def is_in_place(self, index: int) -> bool:
+        """Whether the exchange itself overwrites this bucket's gradient."""
+        return False
+
+    def end(self) -> None:  # noqa: B027, optional
+        """Called when the means have been stored."""
+
+
+def route_for(layout: GradientLayout, client: Client) -> Route:
+    """Returns a new route."""
+    return HostRoute(layout, client) if layout.is_on_host else DeviceRoute(layout, client)
+
+
+class HostRoute(Route):
+    """The route of gradients on the CPU. A large one is averaged in place, in an arena if there is one."""
+
+    def __init__(self, layout: GradientLayout, client: Client) -> None:
+        super().__init__(layout)
+        memory = HostMemory(client, 4 * layout.elements)
+        # Without an arena, only the buckets of small tensors ever touch their pages.
+        self._floats, self._is_shared = memory.array.view(np.float32), memory.arena is not None
+        self._staging: dict[int, tuple[Tensor, list[Tensor]]] = {}
+        # For each bucket, the part of the arena that a gradient has moved to, for as long as it uses that.
+        self._occupied = weakref.WeakValueDictionary[int, Flat]()
+        # The flat buckets so far, how many have been taken, and those that are gradients, by address.
+        self._flats: list[Tensor] = []
+        self._taken, self._in_place = 0, dict[int, int]()
+
+    def begin(self, loss: Loss | None) -> None:
+        self.loss, self._flats, self._taken, self._in_place = loss, [], 0, {}
+
+    def put(self, index: int, gradients: list[Tensor], may_overwrite: bool) -> None:
+        only = gradients[0]
+        if len(gradients) == 1 and may_overwrite and _owns_flat_memory(only):
+            if self._is_shared and index not in self._occupied and only.numel():
+                self._move_to_arena(index, only)
+            if self._in_place.setdefault(only.data_ptr(), index) == index:
+                return self._flats.append(only.detach().view(-1))
+        is_plain = not any(map(is_sparse, gradients)) and _buckets.is_ordinary(only)
+        if is_plain and index not in self._occupied:
+            flat, parts = self._staging_of(index)
+            with torch.no_grad():
+                copy_each(parts, gradients)
+            return self._flats.append(flat)
+        self._flats.append(flatten(_buckets.flat_of(gradients)).clone())
+
+    def _move_to_arena(self, index: int, gradient: Tensor) -> None:
+        """A script may keep an earlier gradient, so the place is reused only once that is gone."""
+        self._occupied[index] = place = self._floats[self._places[index]]
+        gradient.data = torch.from_numpy(place).view(gradient.shape).copy_(gradient.detach())
+
+    def _staging_of(self, index: int) -> tuple[Tensor, list[Tensor]]:
+        if index not in self._staging:
+            with torch.inference_mode(False):
+                flat = torch.from_numpy(self._floats[self._places[index]])
+                self._staging[index] = (
+                    flat,
+                    unflattened(flat, self.layout.parameters[self.layout.buckets[index]]),
+                )
+        return self._staging[index]
+
+    def take_arrived(self) -> list[Bucket]:
+        first, self._taken = self._taken, len(self._flats)
+        return [(self._flats[index].numpy(), self._lengths[index]) for index in range(first, self._taken)]
+
+    def mean(self, index: int) -> Tensor:
+        return self._flats[index]
+
+    def store(self, index: int, gradients: list[Tensor]) -> None:
+        flat, parts = self._staging.get(index, (None, []))
+        if flat is self._flats[index]:
+            return copy_each(gradients, parts)
+        super().store(index, gradients)
+
+    def is_in_place(self, index: int) -> bool:
+        return index in self._in_place.values()
+
+    def end(self) -> None:
+        self._flats = []
+
+
+def _owns_flat_memory(gradient: Tensor) -> bool:
+    return gradient.dtype == torch.float32 and owns_memory(gradient) and gradient.is_contiguous()
+
+
+class EncodedBucket:
+    """A bucket of gradients that its device encodes, and whose mean it decodes, if it has those codecs."""
+
+    def __init__(self, codecs: tuple[str, str], lengths: list[int]) -> None:
+        self._lengths = lengths
+        self.push, self._pull = (Coding(c if all(map(has_twin, codecs)) else "f32", lengths) for c in codecs)
+        self._is_in_place = self._pull.codec == self.push.codec
+        # The sizes of the gradients on the host, and of their mean unless it overwrites them.
+        self.sizes = self.push.nbytes, 0 if self._is_in_place else self._pull.nbytes
+
+    def lend(self, sent: Tensor, mean: Tensor) -> Bucket:
+        """Describes host memory of those sizes to the client."""
+        if not self._is_in_place:
+            return (self.push.codec, sent.numpy()), self._lengths, (self._pull.codec, mean.numpy())
+        if self.push.codec == "f32":
+            return sent.numpy().view(np.float32), self._lengths
+        return (self.push.codec, sent.numpy()), self._lengths, None
+
+    def mean(self, sent: Tensor, mean: Tensor, device: torch.device) -> Tensor:
+        """Returns the flat mean on the device. The memory must not change until it has been uploaded."""
+        return self._pull.decode(uploaded(sent if self._is_in_place else mean, device))
+
+
+class DeviceRoute(Route):
+    """The route of gradients on devices, which encode them straight into the memory that is exchanged."""
+
+    def __init__(self, layout: GradientLayout, client: Client) -> None:
+        super().__init__(layout)
+        self._client, self._first_parameters = client, [layout.parameters[b.start] for b in layout.buckets]
+        codecs = (client.reduce_codecs(layout.dtypes[bucket.start]) for bucket in layout.buckets)
+        self._buckets = list(map(EncodedBucket, codecs, self._lengths))
+        sent, means = zip(*(bucket.sizes for bucket in self._buckets), strict=True)
+        # Neighbors in an arena are lent together, so the only gaps are those that floats need to be aligned.
+        places = places_of([4, *(size + -size % 4 for size in (*sent, *means))])
+        self._memory = PinnedMemory(client, places[-1].stop, layout.parameters)
+        loss, *parts = (self._memory.array[place] for place in places)
+        self._loss = torch.from_numpy(loss.view(np.float32))
+        hosts = [torch.from_numpy(part[:size]) for part, size in zip(parts, (*sent, *means), strict=True)]
+        self._hosts = list(zip(hosts[: len(sent)], hosts[len(sent) :], strict=True))
+        self._queue, self._uploads = DownloadQueue(), QueuedWork([])
+        # The number of buckets that have arrived, which is negative while the loss has not.
+        self._arrived = 0
+        self._carried: Any = None
+
+    def begin(self, loss: Loss | None) -> None:
+        self._uploads.wait_unless_done()
+        self._queue, self._arrived, self.loss = DownloadQueue(), 0, loss
+        if isinstance(loss, Tensor):
+            # The loss arrives with the first gradients, which saves a wait for the GPU.
+            self._queue.put([loss], self._loss, lambda own: own[0].float().reshape(1))
+            self._arrived, self.loss = -1, self._loss
+        if self._buckets[0].push.has_residual:
+            self._carried, self.residual = self._client.reduce_residual(self.layout.lengths), OnDevice({})
+
+    def put(self, index: int, gradients: list[Tensor], may_overwrite: bool) -> None:
+        self._queue.put(gradients, self._hosts[index][0], functools.partial(self._encode, index))
+
+    def _encode(self, index: int, gradients: Sequence[Tensor]) -> Tensor:
+        flat, place = _buckets.flat_of(gradients), self._places[index]
+        flat = flatten(flat) if flat.is_complex() else flat
+        encoded, residual = self._buckets[index].push.encode(flat, part_of(self._carried, place, flat.device))
+        if self.residual is not None and residual is not None and len(residual):
+            self.residual.flats[place.start] = residual
+        return encoded
+
+    def take_arrived(self) -> list[Bucket]:
+        return self._lend(self._queue.take_arrived())
+
+    def take_rest(self) -> Iterator[list[Bucket]]:
+        return map(self._lend, self._queue.take_rest())
+
+    def _lend(self, count: int) -> list[Bucket]:
+        first, self._arrived = max(self._arrived, 0), self._arrived + count
+        return [self._buckets[index].lend(*self._hosts[index]) for index in range(first, self._arrived)]
+
+    def mean(self, index: int) -> Tensor:
+        self._memory.after_exchange()
+        return self._buckets[index].mean(*self._hosts[index], self._first_parameters[index].device)
+
+    def end(self) -> None:
+        self._memory.after_exchange()
+        self._carried = self.residual = None
+        self._uploads = QueuedWork(self._first_parameters)
