@@ -215,3 +215,50 @@ for found, expected in zip(model.parameters(), reference.parameters()):
 def test_sync_exchanges_gradients_during_the_backward_pass(workspace, device, wrapping, flags):
     workspace.write(OVERLAPPING)
     train(workspace, flags, "script.py", device, wrapping, str(not flags))
+
+
+SHARDED = """
+import json, os, sys, fakegpu, torch, torch.distributed as dist, windlass.torch
+from torch import nn
+from torch.distributed.fsdp import fully_shard
+from windlass._strategies.local_state import LocalState
+from windlass.torch import _transfer
+
+if sys.argv[1] == "full":
+    _transfer.free_bytes = lambda _: 1000
+LocalState.is_snapshot_due = False
+torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+dist.init_process_group("nccl")
+torch.manual_seed(0)
+model = nn.Sequential(*(nn.Linear(255, 255) for _ in range(8))).cuda()
+fully_shard(model)
+optimizer, inputs = torch.optim.SGD(model.parameters(), 0.1), torch.randn(8, 2, 3, 255).cuda()
+windlass.torch.join(model, optimizer)
+for step in windlass.steps(8):
+    if step == 4:
+        before = fakegpu.counters()
+    if step == 6 and dist.get_rank() == 0:
+        json.dump(fakegpu.counters() - before, open(f"{sys.argv[1]}.json", "w"))
+    optimizer.zero_grad()
+    (model(inputs[step, dist.get_rank()]) - 1).square().sum().div(100).backward()
+    optimizer.step()
+windlass.torch.finish(model)
+"""
+
+
+@gpus.emulated_only
+@pytest.mark.parametrize("flags", ["", pytest.param("--in-flight 2", marks=pytest.mark.slow)])
+def test_the_gpu_encodes_the_update_of_a_sharded_model_unless_it_is_full(workspace, flags):
+    workspace.write(SHARDED)
+    flags += " --mode diloco --membership fixed --sync-every 2 --checkpoint-every never"
+    models = []
+    for memory in "full", "free":
+        done = train(workspace, flags, "script.py", memory, workers=1)
+        assert ("cannot spare" in done.stderr) == (memory == "full")
+        models.append(workspace.model())
+        (workspace.path / "run").rename(workspace.path / memory)
+    torch.testing.assert_close(*models, atol=0, rtol=0)
+    # One round in int8 takes 1.0625 bytes per element instead of 4.
+    full, free, elements = workspace.json("full.json"), workspace.json("free.json"), 8 * 255 * 256
+    for name in "d2h_bytes", "h2d_bytes":
+        assert (full[name] - free[name]) / elements > 2.9

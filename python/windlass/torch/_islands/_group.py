@@ -60,12 +60,14 @@ def whole(tensor: Any) -> Tensor:
 
 
 def assign(target: Any, source: Tensor | None) -> None:
-    """Gives a tensor in all processes the contents that the leader passes on the host."""
+    """Gives a tensor in all processes the contents that the leader passes."""
     device = _device_for(target)
     is_in_place = not is_dtensor(target) and target.is_contiguous() and target.device == device
     buffer = target.data if is_in_place else torch.empty(target.shape, dtype=target.dtype, device=device)
-    if source is not None:
+    if source is not None and source.is_cpu:
         upload([buffer], [source])
+    elif source is not None:
+        buffer.copy_(source)
     if is_dtensor(target):
         buffer = _dtensors().distribute_tensor(buffer, target.device_mesh, target.placements).to_local()
     elif size() > 1:

@@ -19,6 +19,7 @@ from .. import _weight_copies
 from .._model._replica import TorchReplica
 from .._transfer import download
 from . import _group
+from ._sharded import ShardedPacker
 
 
 class IslandReplica(TorchReplica):
@@ -67,14 +68,21 @@ class IslandReplica(TorchReplica):
             module.reshard()
 
     def packer(self, layout: FlatLayout, indices: Mapping[str, int]) -> Packer:
-        """The processes that hold shards take part only in `read` and `write`."""
-        return Packer(self, layout, indices) if self.is_sharded else super().packer(layout, indices)
+        return ShardedPacker(self, layout, indices) if self.is_sharded else super().packer(layout, indices)
+
+    def gather(self, names: Collection[str], targets: list[Tensor]) -> None:
+        """Copies all shards of these tensors into tensors of the leader."""
+        for target, tensor in zip(targets, self._select(names), strict=True):
+            target.copy_(self._contents(tensor))
 
     @contextlib.contextmanager
     def writing(self, names: Collection[str], tensors: Collection[Tensor]) -> Iterator[None]:
+        """For a sharded model, the tensors are whole copies."""
         with super().writing(names, tensors):
             yield
-        if names:
+        if self.is_sharded:
+            self._store(list(names), list(tensors))
+        elif names:
             self._island.tell(self._follow_write, "\n".join(names))
             _group.broadcast_each(list(tensors))
 

@@ -150,14 +150,19 @@ class TorchPacker(Packer):
             if not group[0].is_cpu:
                 sizes.setdefault(group[0].device, []).append(4 * (place.stop - place.start))
         copies += TorchDevicePacker.copies_for_codecs(client)
-        for device, own in sizes.items():
-            if (free := _transfer.free_bytes(device)) is None:
-                return self
-            needed = copies * sum(own) + TEMPORARIES * max(own)
-            if workers * needed > (1 - _SPARED_FRACTION) * free:
-                note(
-                    f"the CPU computes this worker's updates, which is slower, because {device} cannot spare "
-                    f"another {needed / 1e6:,.0f} MB"
-                )
-                return self
-        return TorchDevicePacker(self._replica, self._layout, self.indices, client) if sizes else self
+        if sizes and all(has_room(device, own, copies, workers) for device, own in sizes.items()):
+            return TorchDevicePacker(self._replica, self._layout, self.indices, client)
+        return self
+
+
+def has_room(device: torch.device, sizes: list[int], copies: int, workers: int) -> bool:
+    """Whether each of these workers can keep this many copies of buckets of these sizes on a device."""
+    if (free := _transfer.free_bytes(device)) is None:
+        return False
+    needed = copies * sum(sizes) + TEMPORARIES * max(sizes)
+    if is_full := workers * needed > (1 - _SPARED_FRACTION) * free:
+        note(
+            f"the CPU computes this worker's updates, which is slower, because {device} cannot spare "
+            f"another {needed / 1e6:,.0f} MB"
+        )
+    return not is_full
