@@ -9,11 +9,21 @@ pytestmark = [pytest.mark.ci, requires("torch")]
 MODEL = """
 import os, signal, numpy as np, torch, windlass.torch
 from windlass._session import session
+from windlass.torch._exchange._routes import HostRoute
 
 torch.manual_seed(0)
-model = torch.nn.Sequential(torch.nn.Linear(700, 700), torch.nn.Tanh(), torch.nn.Linear(700, 701))
+# A large tensor, and enough small ones to fill an arena.
+model = torch.nn.Sequential(torch.nn.Linear(700, 300), *(torch.nn.Linear(300, 300) for _ in range(9)))
 optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.5)
 windlass.torch.join(model, optimizer)
+sent, take_arrived = [], HostRoute.take_arrived
+
+def record(route):
+    buckets = take_arrived(route)
+    sent.extend(flat for flat, lengths in buckets if len(lengths) > 1)
+    return buckets
+
+HostRoute.take_arrived = record
 
 def backward(step):
     inputs = torch.randn(4, 700, generator=torch.Generator().manual_seed(2 * step + windlass.rank()))
@@ -23,27 +33,11 @@ def arenas():
     lines = [line.split()[0].split("-") for line in open("/proc/self/maps") if "memfd:windlass" in line]
     return [range(int(start, 16), int(end, 16)) for start, end in lines]
 
+def exchanged():
+    return sent[-1] if sent else session.current.buffers.update
+
 def is_shared(address):
     return any(address in arena for arena in arenas())
-"""
-
-KEEPING = """
-kept, shared = [], []
-for step in windlass.steps(9):
-    optimizer.zero_grad(set_to_none=step != 7)
-    backward(step)
-    shared.append(is_shared(model[0].weight.grad.data_ptr()))
-    assert all(torch.equal(gradient, copy) for gradient, copy in kept)
-    kept = [(model[0].weight.grad, model[0].weight.grad.clone())] if step == 3 else []
-    if step == 5:
-        before = model[0].weight.grad.clone()
-        if (child := os.fork()) == 0:
-            model[0].weight.grad.numpy()[:] = 1
-            os._exit(0)
-        assert os.waitpid(child, 0)[1] == 0 and torch.equal(before, model[0].weight.grad)
-    optimizer.step()
-print("shared:", [step for step, is_it in enumerate(shared) if is_it])
-windlass.torch.finish(model)
 """
 
 TRAINING = """
@@ -51,8 +45,22 @@ for step in windlass.steps(12):
     optimizer.zero_grad()
     backward(step)
     optimizer.step()
-print("shared:", is_shared(session.current.buffers.update.ctypes.data))
+print("shared:", is_shared(exchanged().ctypes.data))
 windlass.torch.finish(model)
+"""
+
+FORKING = """
+for step in windlass.steps(4):
+    optimizer.zero_grad()
+    backward(step)
+    optimizer.step()
+    if step == 2:
+        update = session.current.buffers.update
+        before = update.copy()
+        if (child := os.fork()) == 0:
+            update[:] = 1
+            os._exit(0)
+        assert os.waitpid(child, 0)[1] == 0 and is_shared(update.ctypes.data) and (update == before).all()
 """
 
 # The worker passes its own check, and only then writes NaN.
@@ -80,10 +88,8 @@ def assert_same_model(workspace):
         np.testing.assert_array_equal(workspace.model()[name], tensor, err_msg=name)
 
 
-def test_sync_averages_a_gradient_in_place_unless_the_script_has_kept_the_previous_one(workspace):
-    assert "shared: [0, 1, 2, 3, 5, 6, 7, 8]" in train(workspace, KEEPING, "--servers 2").stdout
-    assert "shared: []" in train(workspace, KEEPING, "--no-shared-memory", "copied").stdout
-    assert_same_model(workspace)
+def test_a_forked_process_cannot_change_an_arena(workspace):
+    train(workspace, FORKING, "--mode async")
 
 
 def test_rounds_give_the_same_model_as_through_copies(workspace):
@@ -105,15 +111,19 @@ def test_a_round_rejects_a_nan_that_a_worker_writes_into_its_push(workspace):
 
 
 def test_sync_gives_the_same_bits_if_a_worker_dies_in_the_middle_of_an_exchange(workspace):
-    source = """
+    source = (
+        """
 def die(*_):
     if step == 7 and windlass.rank() == 1 and not os.path.exists("killed"):
         open("killed", "w").close()
         os.kill(os.getpid(), signal.SIGKILL)
 
 model[1].register_full_backward_hook(die)
-""" + TRAINING.replace("session.current.buffers.update.ctypes.data", "model[0].weight.grad.data_ptr()")
-    killed = train(workspace, source, "--checkpoint-every 2steps")
+"""
+        + TRAINING
+    )
+    killed = train(workspace, source, "--checkpoint-every 2steps --restarts 2")
     assert "restarting" in killed.stderr and "shared: True" in killed.stdout
-    train(workspace, source.replace("step == 7", "False"), "--no-shared-memory", "copied")
+    copied = train(workspace, source.replace("step == 7", "False"), "--no-shared-memory", "copied")
+    assert "shared: False" in copied.stdout
     assert_same_model(workspace)

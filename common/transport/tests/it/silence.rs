@@ -283,6 +283,7 @@ fn every_public_async_fn_has_known_bound() {
     let by_stall_timeout = [
         "send",
         "send_changes",
+        "send_in_targets",
         "begin",
         "chunk",
         "header",

@@ -6,7 +6,6 @@ A route belongs to one `GradientLayout`, and keeps its memory from one exchange 
 import abc
 import functools
 import operator
-import weakref
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -14,7 +13,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from ..._state._layout import Flat
 from ..._state._memory import HostMemory
 from ..._state._replica import Loss
 from ..._strategies.average import Bucket
@@ -79,16 +77,18 @@ def route_for(layout: GradientLayout, client: Client) -> Route:
 
 
 class HostRoute(Route):
-    """The route of gradients on the CPU. A large one is averaged in place, in an arena if there is one."""
+    """The route of gradients on the CPU. A large one is averaged in place, and the others in an arena.
+
+    Moving large gradients to the arena gains little, and the heap would keep the memory that they leave.
+    """
 
     def __init__(self, layout: GradientLayout, client: Client) -> None:
         super().__init__(layout)
-        memory = HostMemory(client, 4 * layout.elements)
-        # Without an arena, only the buckets of small tensors ever touch their pages.
-        self._floats, self._is_shared = memory.array.view(np.float32), memory.arena is not None
+        are_copied = (b.stop - b.start > 1 or layout.dtypes[b.start] != "float32" for b in layout.buckets)
+        places = places_of(list(map(operator.mul, map(sum, self._lengths), are_copied)))
+        floats = HostMemory(client, 4 * places[-1].stop if places else 0).array.view(np.float32)
+        self._shared = [floats[place] for place in places]
         self._staging: dict[int, tuple[Tensor, list[Tensor]]] = {}
-        # For each bucket, the part of the arena that a gradient has moved to, for as long as it uses that.
-        self._occupied = weakref.WeakValueDictionary[int, Flat]()
         # The flat buckets so far, how many have been taken, and those that are gradients, by address.
         self._flats: list[Tensor] = []
         self._taken, self._in_place = 0, dict[int, int]()
@@ -99,27 +99,20 @@ class HostRoute(Route):
     def put(self, index: int, gradients: list[Tensor], may_overwrite: bool) -> None:
         only = gradients[0]
         if len(gradients) == 1 and may_overwrite and _owns_flat_memory(only):
-            if self._is_shared and index not in self._occupied and only.numel():
-                self._move_to_arena(index, only)
             if self._in_place.setdefault(only.data_ptr(), index) == index:
                 return self._flats.append(only.detach().view(-1))
-        is_plain = not any(map(is_sparse, gradients)) and _buckets.is_ordinary(only)
-        if is_plain and index not in self._occupied:
+        if not any(map(is_sparse, gradients)) and _buckets.is_ordinary(only):
             flat, parts = self._staging_of(index)
             with torch.no_grad():
                 copy_each(parts, gradients)
             return self._flats.append(flat)
         self._flats.append(flatten(_buckets.flat_of(gradients)).clone())
 
-    def _move_to_arena(self, index: int, gradient: Tensor) -> None:
-        """A script may keep an earlier gradient, so the place is reused only once that is gone."""
-        self._occupied[index] = place = self._floats[self._places[index]]
-        gradient.data = torch.from_numpy(place).view(gradient.shape).copy_(gradient.detach())
-
     def _staging_of(self, index: int) -> tuple[Tensor, list[Tensor]]:
         if index not in self._staging:
             with torch.inference_mode(False):
-                flat = torch.from_numpy(self._floats[self._places[index]])
+                shared, size = self._shared[index], sum(self._lengths[index])
+                flat = torch.from_numpy(shared if len(shared) else np.empty(size, np.float32))
                 self._staging[index] = (
                     flat,
                     unflattened(flat, self.layout.parameters[self.layout.buckets[index]]),
