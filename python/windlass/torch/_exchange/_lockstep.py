@@ -36,7 +36,7 @@ class Lockstep:
         self._is_step_awaited = False
 
     def before_exchange(self) -> None:
-        """Called before this worker begins an exchange by itself."""
+        """Called before this worker begins an exchange of its own, rather than joining one."""
         self._announce(Intent.EXCHANGE)
 
     def agree_on_step(self, is_void: bool) -> bool:

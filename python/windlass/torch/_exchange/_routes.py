@@ -37,7 +37,6 @@ class Route(abc.ABC):
     def __init__(self, layout: GradientLayout) -> None:
         self.layout = layout
         self._lengths = [layout.lengths[bucket] for bucket in layout.buckets]
-        self._places = places_of(list(map(sum, self._lengths)))
 
     @abc.abstractmethod
     def begin(self, loss: Loss | None) -> None:
@@ -174,6 +173,7 @@ class DeviceRoute(Route):
         self._client, self._first_parameters = client, [layout.parameters[b.start] for b in layout.buckets]
         codecs = (client.reduce_codecs(layout.dtypes[bucket.start]) for bucket in layout.buckets)
         self._buckets = list(map(EncodedBucket, codecs, self._lengths))
+        self._places = places_of(list(map(sum, self._lengths)))
         sent, means = zip(*(bucket.sizes for bucket in self._buckets), strict=True)
         # Neighbors in an arena are lent together, so the only gaps are those that floats need to be aligned.
         places = places_of([4, *(size + -size % 4 for size in (*sent, *means))])
