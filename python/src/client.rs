@@ -189,10 +189,12 @@ impl Client {
         let kind = diverged
             .then_some(FailureKind::Diverged)
             .or(cannot_overlap.then_some(FailureKind::CannotOverlap));
-        let Some(Joined { overlapped, reduce, client, .. }) = py.detach(|| self.inner.lock().take()) else {
+        let Some(Joined { overlapped, overlapped_on_device, reduce, client, .. }) =
+            py.detach(|| self.inner.lock().take())
+        else {
             return Ok(());
         };
-        drop((overlapped, reduce));
+        drop((overlapped, overlapped_on_device, reduce));
         let aborted = py.detach(|| client.abort_as(Problem::new(reason).to_string(), kind));
         to_python(py, aborted.map_err(|error| self.watch.explain(error)))
     }

@@ -6,7 +6,7 @@ use std::any::Any;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use numpy::{PyArray1, PyArrayMethods, PyReadonlyArray1, PyReadwriteArray1};
+use numpy::{PyArray1, PyArrayMethods, PyReadonlyArray1, PyReadwriteArray1, PyUntypedArrayMethods};
 use parking_lot::Mutex;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
@@ -14,7 +14,10 @@ use pyo3::pybacked::PyBackedStr;
 use windlass_common::codec::{Codec, Planes, Precision};
 use windlass_common::placement::BLOCK;
 use windlass_common::wire::CollectiveOp;
-use windlass_worker::client::{self, CarriedResidual, DeviceFloats, Memory, Piece, PulledVariable, Work};
+use windlass_worker::client::{
+    self, CarriedResidual, ClientError, DeviceFloats, Memory, OverlappedDevicePush, Piece, PulledVariable,
+    Work,
+};
 
 use crate::client::Client;
 use crate::lent::{Arena, LentBytes, LentMut};
@@ -211,6 +214,58 @@ impl Client {
     /// What the device has to add to these variables in the next push.
     fn push_residual(&self, py: Python<'_>, device: &DeviceVariables) -> PyResult<Option<Py<PyAny>>> {
         Ok(carried(py, self.call(py, |joined| joined.client.push_residual(&device.variables.lock()))?))
+    }
+
+    /// Begins a `push_pull_on_device` while the gradient is being computed, and returns whether that is possible. If so, the
+    /// reply may arrive in `values` and in the encoded variables at any time until `end_push_on_device` returns.
+    #[expect(clippy::too_many_arguments, reason = "this is the Python signature")]
+    fn begin_push_on_device(
+        &self,
+        py: Python<'_>,
+        update: PyReadonlyArray1<'_, f32>,
+        examples: u32,
+        loss: f32,
+        values: PyReadwriteArray1<'_, f32>,
+        encoded: (Py<DeviceVariables>, Option<Py<PyAny>>),
+        lr: f32,
+    ) -> PyResult<bool> {
+        if !(self.may_stream() && self.plan.codecs.push.is_elementwise()) {
+            return Ok(false);
+        }
+        let (update, whole) = (Bytes::from_owner(LentBytes::new(&update)?), 0..values.len());
+        let (values, (device, residual)) =
+            (LentMut::split(values, std::iter::once(whole))?.remove(0), encoded);
+        self.call(py, |joined| {
+            let work = (joined.batch(examples, loss), Some(lr));
+            let device = (&mut *device.get().variables.lock(), on_device(residual));
+            let push =
+                OverlappedDevicePush::begin(&mut joined.client, update, device, work, Box::new(values))?;
+            joined.overlapped_on_device = Some(push);
+            Ok(true)
+        })
+    }
+
+    /// Sends the part of that push from `variable` onward.
+    fn send_on_device(&self, py: Python<'_>, variable: usize) -> PyResult<()> {
+        self.call(py, |joined| {
+            joined.overlapped_on_device.iter_mut().for_each(|push| push.send_from(variable));
+            Ok(())
+        })
+    }
+
+    /// Sends the rest, and returns what `push_pull_on_device` does.
+    fn end_push_on_device(
+        &self,
+        py: Python<'_>,
+        device: &DeviceVariables,
+        examples: u32,
+    ) -> PyResult<Option<u64>> {
+        self.call(py, |joined| {
+            let push = joined.overlapped_on_device.take().ok_or(ClientError::Interrupted)?;
+            joined.push(examples.into(), (&self.pace, false), |client| {
+                push.end(client, &mut device.variables.lock()).map(step)
+            })
+        })
     }
 
     /// Like `push_pull`, except for the variables that are `encoded`, with their new residual if the codec has any.

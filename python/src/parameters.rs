@@ -12,6 +12,17 @@ use crate::client::Client;
 use crate::embedding::ServerTables;
 use crate::lent::LentBytes;
 
+impl Client {
+    /// Whether a push is really sent during the backward pass. A simulation only accounts for that.
+    pub(crate) fn may_stream(&self) -> bool {
+        let is_simulated = self.plan.is_simulated();
+        if is_simulated && self.plan.training.overlap && self.plan.codecs.push.is_elementwise() {
+            self.timeline.stamps().mark_streamed();
+        }
+        self.plan.training.overlap && !is_simulated
+    }
+}
+
 #[pymethods]
 impl Client {
     /// A handle to the embedding tables.
@@ -71,11 +82,7 @@ impl Client {
     ) -> PyResult<()> {
         let gradient = Bytes::from_owner(LentBytes::new(&gradient)?);
         self.call(py, |joined| {
-            if self.plan.is_simulated() {
-                if self.plan.training.overlap && self.plan.codecs.push.is_elementwise() {
-                    self.timeline.stamps().mark_streamed();
-                }
-            } else if joined.overlapped.is_none() && self.plan.training.overlap {
+            if joined.overlapped.is_none() && self.may_stream() {
                 let work = joined.batch(examples, loss);
                 joined.overlapped = Some(OverlappedPush::begin(&mut joined.client, work, Some(lr))?);
             }

@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use windlass_common::ids::Step;
 use windlass_common::wire::{CallWork, WorkerReport};
-use windlass_worker::client::{BlockingClient, ClientError, InPlaceReduce, OverlappedPush, Work};
+use windlass_worker::client::{
+    BlockingClient, ClientError, InPlaceReduce, OverlappedDevicePush, OverlappedPush, Work,
+};
 use windlass_worker::emulation::{Emulation, StepTimer};
 
 /// Pads a script's steps to the duration that `--step-time` specifies.
@@ -57,6 +59,8 @@ impl Pace {
 pub(crate) struct Joined {
     /// A push that started during a backward pass. It must be dropped before the client, which waits for it.
     pub(crate) overlapped: Option<OverlappedPush>,
+    /// The same for a push that a device encodes.
+    pub(crate) overlapped_on_device: Option<OverlappedDevicePush>,
     /// The same for a reduce, with the work that it reports.
     pub(crate) reduce: Option<(InPlaceReduce, Option<CallWork>)>,
     pub(crate) client: BlockingClient,
@@ -80,6 +84,7 @@ impl Joined {
         let (began, ended, waited) = (None, Instant::now(), Duration::ZERO);
         Self {
             overlapped: None,
+            overlapped_on_device: None,
             reduce: None,
             client,
             steps: 0,

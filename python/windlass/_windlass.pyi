@@ -194,6 +194,17 @@ class Client:
         self, buckets: Sequence[tuple[list[int], list[int], _Encoded | None, _Encoded | None, bool]]
     ) -> DeviceVariables: ...
     def push_residual(self, device: DeviceVariables) -> Any: ...
+    def begin_push_on_device(
+        self,
+        update: NDArray[np.float32],
+        examples: int,
+        loss: float,
+        values: NDArray[np.float32],
+        encoded: tuple[DeviceVariables, Any],
+        lr: float,
+    ) -> bool: ...
+    def send_on_device(self, variable: int) -> None: ...
+    def end_push_on_device(self, device: DeviceVariables, examples: int) -> int | None: ...
     def push_pull_on_device(
         self,
         update: NDArray[np.float32],

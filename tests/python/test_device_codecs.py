@@ -17,6 +17,8 @@ device, dtype, share = sys.argv[1:]
 _buckets.DEVICE_BYTES, before = 4096, fakegpu.counters()
 # Snapshots depend on the time.
 LocalState.is_snapshot_due = "KILLED_AT" in os.environ
+if "IS_FULL" in os.environ:
+    torch.cuda.mem_get_info = lambda _: (1 << 20, 1 << 30)
 torch.manual_seed(0)
 model = torch.nn.ParameterList(torch.randn(size) for size in [3, 65, 1, 300_001, 128, 0, 777, 64])
 model.append(torch.nn.Parameter(torch.randn(99), requires_grad=False))
@@ -44,11 +46,13 @@ for step in windlass.steps(12):
 windlass.torch.finish(model)
 """
 ROUNDS = "--mode diloco --membership fixed --sync-every 2"
+ALONE = "--mode async --workers 1"
 ELEMENTS = 301_039
 
 
 def train(workspace, flags, device, dtype, share="", **variables):
-    command = f"windlass train --run-dir {device} --workers 2 --seed 1 {flags} --".split()
+    workers = "" if "--workers" in flags else "--workers 2"
+    command = f"windlass train --run-dir {device} {workers} --seed 1 {flags} --".split()
     workspace.run(
         *command, *gpus.write(workspace, TRAINING), device, dtype, share, env=gpus.environment() | variables
     )
@@ -65,6 +69,14 @@ def train(workspace, flags, device, dtype, share="", **variables):
         (f"{ROUNDS} --push-codec int4 --pull-codec int4", "float32", "", 0.5625, 0.5625),
         ("--mode fedavg --sync-every 2 --push-codec int8 --pull-codec int8", "bfloat16", "", 1.0625, 1.0625),
         ("--push-codec int8 --pull-codec int4", "float32", "gradients", 1.0625, 0.5625),
+        (f"{ALONE} --overlap --push-codec int8 --pull-codec bf16", "float32", "gradients", 1.0625, 2),
+        (
+            f"{ALONE} --in-flight 2 --push-codec int8 --pull-codec int4",
+            "float32",
+            "gradients",
+            1.0625,
+            0.5625,
+        ),
         *(
             pytest.param(*case, marks=slow)
             for case in [
@@ -73,6 +85,19 @@ def train(workspace, flags, device, dtype, share="", **variables):
                 ("--push-codec int8 --pull-codec int8", "float32", "", 1.0625, 1.0625),
                 ("--push-codec topk:5%", "float32", "", 4, 4),
                 ("", "bfloat16", "gradients", 2, 2),
+                (f"{ALONE} --overlap", "bfloat16", "gradients", 2, 2),
+                (f"{ALONE} --overlap", "float32", "gradients", 4, 4),
+                (
+                    f"{ALONE} --overlap --push-codec int4 --pull-codec int4",
+                    "float32",
+                    "gradients",
+                    0.5625,
+                    0.5625,
+                ),
+                (f"{ALONE} --overlap --push-codec f32 --pull-codec int4", "float32", "gradients", 4, 0.5625),
+                (f"{ALONE} --overlap --push-codec int8 --simulate", "float32", "gradients", 1.0625, 4),
+                (f"{ALONE} --in-flight 2", "bfloat16", "gradients", 2, 2),
+                (f"{ALONE} --in-flight 2", "float32", "gradients", 4, 4),
                 (f"{ROUNDS} --push-codec int4 --pull-codec int4", "bfloat16", "", 0.5625, 0.5625),
                 (f"{ROUNDS} --push-codec topk:5% --pull-codec bf16", "float32", "", 4, 2),
                 (f"{ROUNDS} --push-codec bf16 --pull-codec topk:5%", "float32", "", 2, 4),
@@ -102,5 +127,40 @@ def test_a_checkpoint_has_the_residuals_that_are_on_the_gpu(workspace, mode):
     (workspace.path / "killed").unlink()
     found = train(workspace, flags, "cuda", "float32", KILLED_AT="9")
     assert (workspace.path / "killed").exists()
+    for name, tensor in expected.items():
+        np.testing.assert_array_equal(found[name], tensor, err_msg=name)
+
+
+# The first layer's gradient comes last. By then, those of later layers have been handed to the network.
+STREAMING = """
+import torch, windlass.torch
+from windlass._session import session
+from windlass.torch import _buckets
+
+_buckets.DEVICE_BYTES, streamed = 4096, []
+model = torch.nn.Sequential(*(torch.nn.Linear(99, 99) for _ in range(3))).cuda()
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+windlass.torch.join(model, optimizer)
+for _ in range(3):
+    hidden = model[0](torch.ones(99, device="cuda"))
+    hidden.register_hook(lambda _: streamed.append(session.current.pusher._streams_encoded))
+    model[1:](hidden).sum().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+assert streamed == [False, True, True], streamed
+"""
+
+
+@gpus.emulated_only
+def test_encoded_gradients_are_pushed_during_the_backward_pass(workspace):
+    command = f"windlass train {ALONE} --overlap --push-codec int8 --".split()
+    workspace.run(*command, *gpus.write(workspace, STREAMING), env=gpus.environment())
+
+
+@gpus.emulated_only
+def test_a_full_gpu_leaves_the_residual_of_sync_to_the_cpu(workspace):
+    expected = train(workspace, "--push-codec int8", "cpu", "float32")
+    found = train(workspace, "--push-codec int8", "cuda", "float32", IS_FULL="1")
+    assert workspace.json("used.json")["d2h_bytes"] > 4 * 4 * ELEMENTS
     for name, tensor in expected.items():
         np.testing.assert_array_equal(found[name], tensor, err_msg=name)

@@ -164,14 +164,15 @@ if device == "cuda":
     torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
 dist.init_process_group("nccl" if device == "cuda" else "gloo")
 torch.manual_seed(0)
-reference = nn.Sequential(*(nn.Linear(400, 400) for _ in range(4)))
+reference = nn.Sequential(*(nn.Linear(401, 401) for _ in range(4)))
 model = copy.deepcopy(reference).to(device)
 if wrapping == "fsdp":
     mesh = dist.init_device_mesh(device, (2,))
-    wrapped = [fully_shard(module, mesh=mesh) for module in (*model, model)][-1]
+    # FSDP2 reduces the last layer last, because that belongs to the outer module.
+    wrapped = [fully_shard(module, mesh=mesh) for module in (*model[:-1], model)][-1]
 else:
     wrapped = nn.parallel.DistributedDataParallel(model, bucket_cap_mb=0.1)
-steps = torch.randn(5, 2, 2, 3, 400)
+steps = torch.randn(5, 2, 2, 3, 401)
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
 for batches in steps:
     gradients = torch.autograd.grad(reference(batches).square().mean(), reference.parameters())

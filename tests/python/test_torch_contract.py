@@ -5,6 +5,7 @@ test_gpu_contract.py runs this file again with a GPU as the default device.
 
 import ast
 import copy
+import pickle
 import warnings
 from pathlib import Path
 
@@ -20,7 +21,7 @@ from torch.utils.checkpoint import checkpoint  # noqa: E402
 from torch.utils.data import DataLoader  # noqa: E402
 
 import windlass.torch  # noqa: E402
-from windlass.torch import _compat, _patches, _transfer  # noqa: E402
+from windlass.torch import _compat, _patches, _step_hooks, _transfer  # noqa: E402
 from windlass.torch._distributed import _local  # noqa: E402
 
 DEVICE = torch.get_default_device()
@@ -271,6 +272,19 @@ def test_a_training_step_goes_through_the_patches(spy, optimizer):
     module.load_state_dict({})
     assert [args[0] for args in backward] == [loss]
     assert (step, load) == ([(scaler, optimizer)], [(module, {})])
+
+
+def test_an_optimizer_and_its_copies_are_observed_once_and_after_the_script_s_hooks(monkeypatch, optimizer):
+    events = []
+    monkeypatch.setattr(_step_hooks, "_observers", [])
+    _step_hooks.observe_optimizers(lambda *_: events.append("before"), lambda _: events.append("after"))
+    optimizer.load_state_dict(optimizer.state_dict())
+    for own in optimizer, copy.deepcopy(optimizer):
+        own.register_step_pre_hook(lambda *_: events.append("script"))
+        own.register_step_post_hook(lambda *_: events.append("script"))
+        own.step()
+    assert events == ["before", "script", "script", "after"] * 2
+    assert b"windlass" not in pickle.dumps(optimizer)
 
 
 def test_subclasses_and_copies_go_through_the_creation_patches(spy, optimizer):

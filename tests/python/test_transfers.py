@@ -281,3 +281,40 @@ def test_a_checksum_changes_with_any_bit_and_with_the_order():
             tensor.view(torch.uint8).view(-1)[bit // 8] ^= 1 << bit % 8
             found.add(tuple(checksum(tensor).tolist()))
         assert len(found) == 33
+
+
+def test_summaries_are_the_sum_and_the_norm_of_each_tensor():
+    import torch
+
+    from windlass.torch._model._replica import TorchReplica
+
+    torch.manual_seed(0)
+    tensors = [
+        torch.randn(shape) + 1 for shape in [(3,), (), (1024,), (0, 2), (400, 500), (33, 77), (5,), (9,)]
+    ]
+    tensors[5], tensors[6], tensors[7] = tensors[5].T, tensors[6].bfloat16(), tensors[7] * (1 + 2j)
+    replica = TorchReplica([torch.nn.ParameterList(tensors)], [])
+    reals = [(torch.view_as_real(t) if t.is_complex() else t).double() for t in tensors]
+    expected = torch.tensor([[t.sum(), t.norm(), t.numel()] for t in reals])
+    found = torch.from_numpy(replica.summaries(replica.trained_names()))
+    torch.testing.assert_close(found, expected, rtol=1e-6, atol=1e-6)
+
+
+STREAMS = """
+import torch
+from windlass.torch import _transfer
+
+tensor, producers = torch.ones(1, device="cuda"), _transfer.Producers()
+record, waited = producers.recorder(tensor.device), []
+type(_transfer._side_stream(tensor.device)).wait_stream = lambda _, stream: waited.append(stream.stream_id)
+for stream in (streams := [torch.cuda.Stream(), torch.cuda.Stream()]):
+    with torch.cuda.stream(stream):
+        assert record(tensor) is None and record != producers.add
+producers.mark_ready()
+producers.mark_ready()
+assert sorted(waited) == sorted(stream.stream_id for stream in streams)
+"""
+
+
+def test_a_download_waits_for_each_stream_that_has_computed_a_gradient(workspace):
+    workspace.run(*gpus.write(workspace, STREAMS), env=gpus.environment())

@@ -3,8 +3,6 @@
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-import numpy as np
-
 from .._errors import refused
 from .._windlass import Client, DeviceVariables, LookAhead
 from . import _tree
@@ -70,10 +68,15 @@ class Packer:
         """
         return correction.apply(update, base, self.pieces()) if self.indices else 0.0
 
-    def differs(self, base: Flat) -> bool:
-        """Whether the tensors have changed since `base`, which is as for `subtract`."""
-        pieces = self.pieces().items() if self.indices else ()
-        return not all(np.array_equal(piece, base[start : start + piece.size]) for start, piece in pieces)
+    def edited(self, base: Flat) -> str | None:
+        """Returns the first tensor that has changed since `base`, which is as for `subtract`."""
+        for start, piece in self.pieces().items() if self.indices else ():
+            if (differs := piece != base[start : start + piece.size]).any():
+                return self._name_at(start + int(differs.argmax()))
+        return None
+
+    def _name_at(self, offset: int) -> str:
+        return next(name for name, index in self.indices.items() if offset < self._layout.slices[index].stop)
 
     def read_gradients(self, update: Flat) -> bool:
         """Like `subtract`, for the tensors' gradients. Returns whether they are finite."""
@@ -113,6 +116,10 @@ class DevicePacker(Packer):
 
     def write_reply(self, values: Flat) -> None:
         """Like `write`, for the reply to that push."""
+        raise NotImplementedError
+
+    def hold_base(self, base: Flat) -> None:
+        """Makes sure that the device has its part of the base."""
         raise NotImplementedError
 
     def continue_ahead(self) -> None:

@@ -99,9 +99,13 @@ class Replica(abc.ABC):
         """Returns a cheap function that names the tensors that may have changed since its last call."""
         return lambda: names
 
+    def trained_names(self) -> list[str]:
+        """Returns the shared parameters that are being trained."""
+        return self.names_of(Kind.PARAMETER)
+
     def trained_among(self, names: Collection[str]) -> list[str]:
         """Returns those of these parameters that are being trained."""
-        return [name for name in self.names_of(Kind.PARAMETER) if name in names]
+        return list(filter(names.__contains__, self.trained_names()))
 
     def host_bytes(self, runs_optimizer: bool) -> HostBytes:
         """Returns the memory that training needs, as far as it is known."""
@@ -180,9 +184,9 @@ class Replica(abc.ABC):
         names, outline = self.names_of(Kind.PARAMETER), self.outline()
         return [outline[name].shape for name in names], _tree.digest(self.checksums(names).values())
 
-    def summaries(self, names: Collection[str]) -> dict[str, NDArray[np.float64]]:
-        """Returns the sum, the norm and the number of elements of each tensor."""
-        return {name: summarize(array) for name, array in self.read(names).items()}
+    def summaries(self, names: Collection[str]) -> NDArray[np.float64]:
+        """Returns a row for each tensor, with its sum, its norm and its number of elements."""
+        return np.array(list(map(summarize, self.read(names).values()))).reshape(-1, 3)
 
     def non_finite(self, names: Collection[str]) -> list[str]:
         """Returns those of these tensors that contain NaN or infinity."""

@@ -76,6 +76,7 @@ class Buffers:
         self._encoder: DevicePacker | None = None
         self._holder: DevicePacker | None = None
         self.is_update_finite = True
+        self._early_statistics = ""
 
     @property
     def values(self) -> Flat:
@@ -462,32 +463,53 @@ class Buffers:
 
     # Gradients
 
-    def base_of_parameters(self) -> Named:
-        """Returns the base of all variables except the statistics."""
-        self._restore()
-        return self._variables.views(self._base, without=self._variables.statistics)
+    def gradient_packer(self) -> Packer:
+        """Returns the packer of the trained parameters. No push may be in progress."""
+        return self._current_parts().trained
 
-    @property
-    def is_on_device(self) -> bool:
-        """Whether a device holds the base of the trained parameters."""
-        return isinstance(self._parts().trained, DevicePacker)
-
-    def has_edited_parameters(self) -> bool:
-        """Whether any differs from the base."""
-        parts = self._current_parts() if self.is_on_device else self._parts()
-        return parts.trained.differs(self._base) or parts.parameters.differs(self._base)
+    def edited_parameter(self) -> str | None:
+        """Returns the first that differs from the base."""
+        parts = self._current_parts()
+        return parts.trained.edited(self._base) or parts.parameters.edited(self._base)
 
     def read_gradients(self) -> None:
         """Fills `update` from the replica's gradients and statistics."""
+        parts = self._begin_gradients()
+        are_finite = parts.trained.read_gradients(self.update)
+        self._read_statistics(parts)
+        self.is_update_finite &= are_finite
+
+    def begin_early_gradients(self) -> Packer:
+        """Like `read_gradients`, but leaves the gradients to the caller, and returns their packer."""
+        parts = self._begin_gradients()
+        self._early_statistics = parts.untrained.digest()
+        self._read_statistics(parts)
+        if isinstance(parts.trained, DevicePacker):
+            self.detach_base(is_pulled=True)
+        return parts.trained
+
+    def changed_statistic(self) -> str | None:
+        """Returns the first that has changed since `begin_early_gradients`."""
+        self._constants.release_edited(is_every_step=True)
+        if self._parts().untrained.digest() == self._early_statistics:
+            return None
+        places, pushed = self._variables.places, self.pushed_statistics()
+        return next(
+            (n for n, now in pushed.items() if now.tobytes() != self.update[places[n]].tobytes()), None
+        )
+
+    def _begin_gradients(self) -> _Parts:
         self._constants.release_edited(is_every_step=True)
         parts = self._placed_parts()
         self._encoder = parts.trained if isinstance(parts.trained, DevicePacker) else None
-        are_finite = parts.trained.read_gradients(self.update)
+        return parts
+
+    def _read_statistics(self, parts: _Parts) -> None:
         parts.untrained.read_into(self.update)
         self._subtract_untrained(parts)
         for span in parts.parameters.spans:
             self.update[span] = 0
-        self.is_update_finite = are_finite and all(is_finite(self.update[s]) for s in parts.untrained.spans)
+        self.is_update_finite = all(is_finite(self.update[span]) for span in parts.untrained.spans)
 
     def pushed_statistics(self) -> dict[str, Flat]:
         """Returns what a push of gradients holds for each running statistic."""
@@ -505,8 +527,18 @@ class Buffers:
         for name, piece in zip(self._variables.names, pieces, strict=True):
             if name in self._constants.moving:
                 self.update[self._constants.moving[name]] = piece
+        self.is_update_finite = is_finite(self.update)
 
     def detach_base(self, is_pulled: bool) -> None:
         """Makes a copy of the last pull, or else of the replica, the base. A push overwrites `values`."""
-        loaded = self._constants.views(self._base) if is_pulled else None
-        self._set_base(self._constants.pack(self._constants.spare(), loaded))
+        parts, base = self._parts(), self._constants.spare()
+        for packer in self._host_packers(parts):
+            if is_pulled:
+                for span in packer.spans:
+                    base[span] = self._base[span]
+            else:
+                packer.read_into(base)
+        if isinstance(parts.trained, DevicePacker):
+            parts.trained.hold_base(self._base)
+            self._holder = parts.trained
+        self._base = base

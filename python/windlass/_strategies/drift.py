@@ -4,9 +4,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from .._errors import refused
-from .._state._replica import Kind, Replica
+from .._state._replica import Replica
 
-Fingerprint = dict[str, NDArray[np.float64]]
+# The names of the parameters, each on a line, and their `Replica.summaries`.
+Fingerprint = tuple[str, NDArray[np.float64]]
 
 HINT = (
     "every worker must make the same changes to its model and optimizer; if a decision depends on a worker's "
@@ -25,17 +26,30 @@ def is_due(steps: int) -> bool:
 
 def fingerprint(replica: Replica) -> Fingerprint:
     """Returns the sum and the norm of each parameter."""
-    return replica.summaries(replica.names_of(Kind.PARAMETER))
+    names = replica.trained_names()
+    return "\n".join(names), replica.summaries(names)
 
 
 def check(fingerprints: dict[int, Fingerprint]) -> None:
     """Raises `Refused` if the parameters of two ranks differ."""
     (first_rank, first), *others = fingerprints.items()
     for rank, other in others:
-        for name, (total, norm, size) in first.items():
-            limits = _TOLERANCE * (norm + _TOLERANCE) * np.array([size**0.5, 1])
-            if name not in other or np.any(np.abs(other[name][:2] - (total, norm)) > limits):
-                raise refused(
-                    f"the parameter {name} has drifted apart between workers {first_rank} and {rank}",
-                    hint=f"{HINT}; the forward pass must not change weights, as Embedding does with max_norm",
-                )
+        if (name := _first_difference(first, other)) is not None:
+            raise refused(
+                f"the parameter {name} has drifted apart between workers {first_rank} and {rank}",
+                hint=f"{HINT}; the forward pass must not change weights, as Embedding does with max_norm",
+            )
+
+
+def _first_difference(first: Fingerprint, other: Fingerprint) -> str | None:
+    (lines, expected), (other_lines, found) = first, other
+    names = lines.splitlines()
+    if lines != other_lines:
+        rows = {name: row for row, name in enumerate(other_lines.splitlines())}
+        if (missing := next((name for name in names if name not in rows), None)) is not None:
+            return missing
+        found = found[[rows[name] for name in names]]
+    _, norms, sizes = expected.T
+    limits = _TOLERANCE * (norms + _TOLERANCE) * np.stack([sizes**0.5, np.ones_like(sizes)])
+    differing = np.flatnonzero((np.abs(found - expected).T[:2] > limits).any(axis=0))
+    return names[differing[0]] if len(differing) else None

@@ -3,7 +3,7 @@
 import numpy as np
 from numpy.typing import NDArray
 
-from .._state._replica import Kind, Replica
+from .._state._replica import Replica
 
 # A smaller change, relative to a tensor's norm, may be the rounding of an edit that the script has undone.
 _ROUNDING = {"bfloat16": 3e-2, "float16": 4e-3}
@@ -15,32 +15,33 @@ class EditWatch:
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
-        self._marked: dict[str, NDArray[np.float64]] = {}
+        self._names: list[str] = []
+        self._marked: NDArray[np.float64] = np.empty((0, 3))
 
     @property
     def is_marked(self) -> bool:
         """Whether there are parameters to compare with."""
-        return bool(self._marked)
+        return bool(self._names)
 
     def mark(self) -> None:
         """Remembers the parameters. A script that has its own arrays passes edits only along with steps."""
         if not self._replica.is_copy:
-            self._marked = self._replica.summaries(self._replica.names_of(Kind.PARAMETER))
+            self._names = self._replica.trained_names()
+            self._marked = self._replica.summaries(self._names)
 
     def clear(self) -> None:
         """Forgets them."""
-        self._marked = {}
+        self._names = []
 
     def take_edited(self, with_rounding: bool = False) -> list[str]:
         """Returns the parameters that have changed since `mark`, and forgets them."""
-        marked, self._marked = self._marked, {}
-        if not marked:
+        names, self._names = self._names, []
+        if not names:
             return []
-        dtypes, now = self._replica.dtypes(), self._replica.summaries(marked)
-
-        def has_changed(name: str) -> bool:
-            fraction = 0 if with_rounding else _ROUNDING.get(dtypes[name], _FLOAT32_ROUNDING)
-            total, norm, _ = marked[name]
-            return bool(np.abs(now[name] - marked[name]).max() > fraction * (abs(total) + norm))
-
-        return list(filter(has_changed, marked))
+        changes = np.abs(self._replica.summaries(names) - self._marked).max(axis=1)
+        changed = np.flatnonzero(changes > 0)
+        if len(changed) and not with_rounding:
+            dtypes, (totals, norms, _) = self._replica.dtypes(), self._marked.T
+            fractions = [_ROUNDING.get(dtypes[name], _FLOAT32_ROUNDING) for name in names]
+            changed = np.flatnonzero(changes > np.multiply(fractions, np.abs(totals) + norms))
+        return [names[index] for index in changed]

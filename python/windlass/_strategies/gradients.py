@@ -1,6 +1,5 @@
 """The strategy "gradients": workers push their gradients, and the servers run the optimizer."""
 
-import math
 from collections.abc import Mapping
 from typing import NoReturn
 
@@ -24,42 +23,21 @@ class Gradients(Pushing):
     # The pieces of the step in progress, and its learning rate.
     _pending: tuple[list[Flat], float]
 
-    def _load_pulled(self) -> None:
-        super()._load_pulled()
-        self._base_checksums = self._device_checksums()
-
-    def _adopt_loaded_weights(self) -> None:
-        super()._adopt_loaded_weights()
-        self._base_checksums = self._device_checksums()
-
-    def _device_checksums(self) -> dict[str, str]:
-        if self.replica.is_on_host or self.buffers.is_on_device:
-            return {}
-        return self.replica.checksums(self.buffers.base_of_parameters())
-
     def check_unedited(self) -> None:
         """Raises `Refused` if the script has changed a parameter, which the next pull would undo."""
         self.buffers.check_frozen(use_updates())
-        if not self._base_checksums:
-            if not self.buffers.has_edited_parameters():
-                return
-            expected = self.buffers.base_of_parameters()
-            edited = [n for n, a in self.replica.read(expected).items() if not np.array_equal(a, expected[n])]
-        else:
-            edited = self.replica.changed(self._base_checksums)
-        if edited:
+        if edited := self.buffers.edited_parameter():
             raise refused(
-                f"the script changed {edited[0]} between two steps, but the servers run the optimizer",
+                f"the script changed {edited} between two steps, but the servers run the optimizer",
                 hint=use_updates(),
             )
 
-    def push_from(self, variable: int, gradient: Flat, examples: int, lr: float, loss: Loss | None) -> None:
-        """Sends a flat gradient early, from `variable` onward. `push` with the same buffer completes it."""
+    def push_from(self, variable: int, examples: int, lr: float, loss: Loss | None) -> None:
+        """Sends `Buffers.update` early, from `variable` onward. `push` with that buffer completes it."""
         if self._stopped_at is None:
             self._deferred_metrics = self._deferred_metrics or {}
             self.has_overlapped = self.launcher.overlaps
-            loss = math.nan if loss is None else float(loss)
-            self.client.push_from(variable, gradient, self._counted(examples), loss, lr)
+            self.pusher.push_from(variable, self._counted(examples), loss, lr)
 
     def mean(self, value: NDArray[np.float64], weight: float, key: str) -> NDArray[np.float64]:
         if self.has_overlapped and self._deferred_metrics is not None and self.pusher.background is None:
@@ -85,7 +63,7 @@ class Gradients(Pushing):
     ) -> None:
         """Takes a step with a flat gradient for each parameter, or with one array for all variables.
 
-        Without `--in-flight 2`, None stands for the gradients that the replica's packer reads.
+        None stands for the gradients that the replica's packer reads.
         """
         if not self.is_over:
             if gradients is None:
@@ -106,7 +84,8 @@ class Gradients(Pushing):
         self._before_push()
         if not pieces:
             self.buffers.read_gradients()
-        if all(map(is_finite, pieces)) and (pieces or self.buffers.is_update_finite):
+        is_update = not pieces or pieces[0] is self.buffers.update
+        if self.buffers.is_update_finite if is_update else all(map(is_finite, pieces)):
             self.pusher.push(pieces or [self.buffers.update], self._counted(examples), loss, lr)
         else:
             self.pusher.discard()
@@ -118,14 +97,18 @@ class Gradients(Pushing):
         """The next step uses the reply to the previous push, as in Downpour SGD (Dean et al., 2012)."""
         self.client.step_alone()
         has_reply = self._wait_for_background_push()
-        self.buffers.stage_gradients(pieces)
+        if pieces:
+            self.buffers.stage_gradients(pieces)
+        else:
+            self.check_unedited()
+            self.buffers.read_gradients()
         update = self.buffers.update
         if has_reply:
             self._load_pulled()
         self.buffers.detach_base(is_pulled=has_reply)
         if not self.pusher.has_no_more_steps:
             self._before_push()
-            if is_finite(update):
+            if self.buffers.is_update_finite:
                 self._push_in_background([update], examples, loss, lr)
             else:
                 self.pusher.discard()

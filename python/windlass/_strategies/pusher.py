@@ -3,6 +3,7 @@
 import functools
 import math
 from collections.abc import Sequence
+from typing import Any
 
 from .._errors import warn
 from .._runtime import _exit
@@ -10,6 +11,7 @@ from .._runtime._connection import Connection
 from .._runtime._federation import discard_update
 from .._state._layout import Flat
 from .._state._replica import Loss
+from .._windlass import DeviceVariables
 from .background import BackgroundPush
 from .buffers import Buffers
 
@@ -27,6 +29,9 @@ class Pusher:
         # The examples that the next push reports, if they are not also its weight.
         self.work: int | None = None
         self.background: BackgroundPush | None = None
+        # The result of `Buffers.begin_push` after `push_from`, and whether encoded variables are sent.
+        self._begun: tuple[Flat, tuple[DeviceVariables, Any] | None] | None = None
+        self._streams_encoded = False
         if self._launcher.syncs_in_background:
             self._client.compute_ahead()
 
@@ -38,6 +43,19 @@ class Pusher:
         """Waits for the final model, or for a further round."""
         self._record(self._client.result(self._buffers.values))
 
+    def push_from(self, variable: int, examples: int, loss: Loss | None, lr: float) -> None:
+        """Sends `Buffers.update` early, from `variable` onward. `push` with that buffer completes it."""
+        update, value = self._buffers.update, math.nan if loss is None else float(loss)
+        if self._begun is None:
+            self._begun = values, encoded = self._buffers.begin_push()
+            self._streams_encoded = encoded is not None and self._client.begin_push_on_device(
+                update, examples, value, values, encoded, lr
+            )
+        if self._streams_encoded:
+            self._client.send_on_device(variable)
+        elif self._begun[1] is None:
+            self._client.push_from(variable, update, examples, value, lr)
+
     def push(
         self,
         pieces: Sequence[Flat],
@@ -48,7 +66,10 @@ class Pusher:
     ) -> None:
         """Pushes and pulls. In the background, `wait` completes that."""
         weight = min(examples, _WEIGHT_MAX * self._launcher.local_epochs, _EXAMPLES_PER_PUSH_MAX)
-        values, encoded = self._buffers.begin_push()
+        (values, encoded), self._begun = self._begun or self._buffers.begin_push(), None
+        if encoded is not None and self._streams_encoded:
+            self._streams_encoded = False
+            return self._record(self._client.end_push_on_device(encoded[0], weight))
         arguments, options = (
             (weight, math.nan if loss is None else float(loss), values),
             (lr, in_background, self.work),

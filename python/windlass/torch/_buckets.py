@@ -1,13 +1,16 @@
 """Groups small tensors into buckets, so that the work in Python is per bucket rather than per tensor."""
 
+import itertools
 import operator
 from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 from torch import Tensor, nn
 
 from . import _compat
+
+T = TypeVar("T")
 
 # A bucket on a device has at most this size. PyTorch rounds pinned allocations up to a power of two.
 DEVICE_BYTES = 16 << 20
@@ -18,6 +21,8 @@ _JOINABLE = {*_FLOATS, torch.int8, torch.uint8, torch.int16, torch.int32, torch.
 
 # Mapping such a function over tensors runs no Python code.
 data_of: Callable[[Tensor], Tensor] = operator.attrgetter("data")
+# Returns a parameter's `grad`, which `watching_gradients` does not notice.
+own_gradient: Callable[[Tensor], Tensor | None] = Tensor.grad.__get__  # type: ignore[union-attr]
 _traits_of = operator.attrgetter("dtype", "device", "shape")
 _layout_of = operator.attrgetter("layout")
 
@@ -55,6 +60,38 @@ def flat_of(bucket: Sequence[Tensor]) -> Tensor:
         if set(map(_layout_of, bucket)) != {torch.strided}:
             bucket = [tensor.to_dense() for tensor in bucket]
         return _compat.flattened(bucket).detach()
+
+
+def real_flat_of(bucket: Sequence[Tensor]) -> Tensor:
+    """Like `flat_of`, with two elements for a complex number."""
+    flat = flat_of(bucket)
+    return torch.view_as_real(flat.resolve_conj()).view(-1) if flat.is_complex() else flat
+
+
+def padded(flat: Tensor, lengths: Sequence[int], paddings: Sequence[int]) -> Tensor:
+    """Inserts this many zeros after each part of a flat tensor."""
+    if not any(paddings):
+        return flat
+    zeros = torch.split(flat.new_zeros(sum(paddings)), list(paddings))
+    return _compat.concatenated(interleaved(torch.split(flat, list(lengths)), zeros))
+
+
+def interleaved(*sequences: Iterable[T]) -> list[T]:
+    """Returns the first item of each sequence, then the second of each, and so on."""
+    return list(itertools.chain.from_iterable(zip(*sequences, strict=True)))
+
+
+def lengths_of(tensors: Iterable[Tensor]) -> list[int]:
+    """Returns the number of elements that each has in `real_flat_of`."""
+    return [tensor.numel() * (1 + tensor.is_complex()) for tensor in tensors]
+
+
+def gradients_of(parameters: Sequence[Tensor]) -> list[Tensor]:
+    """Returns the gradients, with zeros for any that is missing."""
+    gradients: list[Any] = list(map(own_gradient, parameters))
+    if type(None) not in map(type, gradients):
+        return gradients
+    return [torch.zeros_like(p) if own is None else own for p, own in zip(parameters, gradients, strict=True)]
 
 
 def fill(bucket: Sequence[Tensor], flat: Tensor) -> None:

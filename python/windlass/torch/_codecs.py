@@ -2,17 +2,17 @@
 
 import itertools
 import struct
-from collections.abc import Iterable, Sequence
-from typing import NamedTuple, TypeVar
+from collections.abc import Sequence
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
+from .._errors import note
 from .._state._layout import Flat
 from . import _transfer
+from ._buckets import interleaved, padded
 from ._compat import concatenated
-
-T = TypeVar("T")
 
 _FLOATS = {"f32": torch.float32, "bf16": torch.bfloat16, "f16": torch.float16}
 # The largest code of each codec with scales, and the bits of its largest scale.
@@ -20,12 +20,33 @@ _QUANTIZED = {"int8": (127, 0x7C01_0203), "int4": (7, 0x7E12_4923)}
 _BLOCK, _SCALE_BYTES = 64, 4
 PATCH_BLOCK_BYTES = _SCALE_BYTES + _BLOCK // 2
 # The temporary copies of a bucket in float32 while it is subtracted and encoded.
-TEMPORARIES = 8
+_TEMPORARIES = 8
+# A script may need more memory later, such as for a longer batch, so this fraction of what is free stays so.
+_SPARED_FRACTION = 0.5
 
 
 def has_twin(codec: str) -> bool:
     """Whether a device can compute a codec."""
     return codec in _FLOATS or codec in _QUANTIZED
+
+
+def has_room(
+    device: torch.device,
+    sizes: list[int],
+    copies: int,
+    workers: int,
+    work: str = "computes this worker's updates",
+) -> bool:
+    """Whether each of these workers can keep this many copies of buckets of these sizes on a device.
+
+    If not, a note says that the CPU does the `work`.
+    """
+    if (free := _transfer.free_bytes(device)) is None:
+        return False
+    needed = copies * sum(sizes) + _TEMPORARIES * max(sizes)
+    if is_full := workers * needed > (1 - _SPARED_FRACTION) * free:
+        note(f"the CPU {work}, which is slower, because {device} cannot spare another {needed / 1e6:,.0f} MB")
+    return not is_full
 
 
 class Coding:
@@ -45,7 +66,8 @@ class Coding:
         """Returns the bytes of `flat` plus any earlier residual, and the new one if the codec has any."""
         if not self.has_residual:
             return flat.to(_FLOATS[self.codec]).contiguous().view(torch.uint8), None
-        blocks = self._padded(flat.float() if residual is None else residual + flat.float()).view(-1, _BLOCK)
+        flat = flat.float() if residual is None else residual + flat.float()
+        blocks = padded(flat, self._lengths, self._paddings).view(-1, _BLOCK)
         scales, codes = _quantize(blocks, *_QUANTIZED[self.codec])
         residual, packed = self._unpadded(blocks - codes * scales), codes.view(torch.uint8).view(-1)
         if self.codec == "int4":
@@ -72,21 +94,11 @@ class Coding:
             codes = torch.stack([codes << 4, codes], dim=1) >> 4
         return self._unpadded(codes.view(-1, _BLOCK) * scales.view(torch.float32).unsqueeze(1))
 
-    def _padded(self, flat: Tensor) -> Tensor:
-        if not self._paddings:
-            return flat
-        zeros = torch.split(flat.new_zeros(sum(self._paddings)), self._paddings)
-        return concatenated(_interleaved(torch.split(flat, self._lengths), zeros))
-
     def _unpadded(self, blocks: Tensor) -> Tensor:
         if not self._paddings:
             return blocks.view(-1)
-        parts = torch.split(blocks.view(-1), _interleaved(self._lengths, self._paddings))
+        parts = torch.split(blocks.view(-1), interleaved(self._lengths, self._paddings))
         return concatenated(list(parts[::2]))
-
-
-def _interleaved(first: Iterable[T], second: Iterable[T]) -> list[T]:
-    return list(itertools.chain.from_iterable(zip(first, second, strict=True)))
 
 
 def _quantize(blocks: Tensor, code_max: int, scale_max_bits: int) -> tuple[Tensor, Tensor]:

@@ -3,8 +3,9 @@
 If PyTorch renames one, a function here either raises, or gives an answer that costs only speed or a warning.
 """
 
+import functools
 import operator
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from itertools import chain, repeat
 from typing import Any
 
@@ -25,6 +26,8 @@ LoaderIterator = torch.utils.data.dataloader._BaseDataLoaderIter
 # Private functions that `_patches` replaces, each as its owner and its name. The first is new in 2.6.
 TOTAL_NORM = clip_grad, "_get_total_norm"
 NEXT_INDICES = LoaderIterator, "_next_index"
+# An optimizer calls this once it can take hooks, also after it has been copied or unpickled.
+OPTIMIZER_READY = Optimizer, "_patch_step_function"
 START_PROCESSES = torch.utils.data.dataloader._MultiProcessingDataLoaderIter, "__init__"
 DDP_PRE_FORWARD = DistributedDataParallel, "_pre_forward"
 NEW_GROUP = getattr(torch.distributed, "distributed_c10d", None), "_new_process_group_helper"
@@ -60,6 +63,11 @@ def versions_of(tensors: Sequence[torch.Tensor | None]) -> list[int]:
         return [0 if tensor is None else version_of(tensor) for tensor in tensors]
 
 
+def local_parts(tensors: Sequence[Any]) -> list[Any]:
+    """Returns this process's shard of each DTensor, and anything else as it is."""
+    return list(map(getattr, tensors, repeat("_local_tensor"), tensors))
+
+
 def is_plain(value: Any) -> bool:
     """Whether this is an ordinary tensor. One that `torch.func` has wrapped cannot be read afterward."""
     return type(value) is torch.Tensor and not torch._C._functorch.is_functorch_wrapped_tensor(value)
@@ -85,6 +93,18 @@ def gradient_hook_count(parameters: Iterable[torch.Tensor]) -> int | None:
         return sum(map(len, filter(None, map(_gradient_hooks_of, parameters))))
     except AttributeError:
         return None
+
+
+def stream_query(device: torch.device) -> Callable[[], Any] | None:
+    """Returns a native function that identifies the device's current stream, if there is one."""
+    query = getattr(torch._C, f"_{device.type}_getCurrentStream", None)
+    return None if query is None else functools.partial(query, device.index)
+
+
+def stream_of(device: torch.device, identity: tuple[int, int, int]) -> Any:
+    """Returns the stream that a `stream_query` has identified."""
+    number, index, kind = identity
+    return torch.get_device_module(device).Stream(stream_id=number, device_index=index, device_type=kind)
 
 
 def flattened(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
@@ -190,6 +210,19 @@ def parts_of(scheduler: LRScheduler) -> list[LRScheduler]:
     """Returns the schedulers that this one combines."""
     is_combined = isinstance(scheduler, (ChainedScheduler, SequentialLR))
     return list(vars(scheduler)["_schedulers"] if is_combined else getattr(scheduler, "_schedulers", ()))
+
+
+def run_last(optimizer: Optimizer, hook: Callable[..., None]) -> None:
+    """Moves one of the hooks that follow an optimizer's step behind the others."""
+    hooks: Any = optimizer._optimizer_step_post_hooks
+    for key in [key for key, own in hooks.items() if own is hook]:
+        hooks.move_to_end(key)
+
+
+def step_hooks_of(optimizer: Optimizer) -> Collection[Any] | None:
+    """Returns the hooks that precede an optimizer's step, or None if it cannot take any yet."""
+    hooks = vars(optimizer).get("_optimizer_step_pre_hooks")
+    return None if hooks is None else hooks.values()
 
 
 def mark_stepped(optimizer: Optimizer) -> None:

@@ -10,7 +10,8 @@ from torch.utils.data import DataLoader
 from .._session import Driver, session
 from . import _graphs, _patches, _registry, _scaled_steps, _weight_copies
 from ._exchange._events import TrainingEvents
-from ._steps import Closure, observe_optimizers
+from ._step_hooks import observe_optimizers
+from ._steps import Closure
 
 
 class TorchDriver(Driver):

@@ -80,6 +80,7 @@ def _allocate(cls: type, *_: Any, **__: Any) -> Any:
 CREATION = [Patch(kind, "__new__") for kind in (Optimizer, LRScheduler, torch.amp.GradScaler, DataLoader)]
 # PyTorch has no hook for the end of a backward pass, and hooks on a module would be saved with it.
 BACKWARD = Patch(torch.autograd, "backward", torch.compiler.disable)
+OPTIMIZER_READY = Patch(*_compat.OPTIMIZER_READY)
 LOAD_STATE_DICT = Patch(nn.Module, "load_state_dict")
 # A global forward hook sees no keyword arguments, and makes torch.compile warn.
 # Each of these is installed for only a few steps.

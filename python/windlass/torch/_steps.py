@@ -8,7 +8,6 @@ from typing import Any
 import numpy as np
 import torch
 from torch.optim import Optimizer
-from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from .._runtime._fingerprint import fields_of
 from .._state._devices import is_dtensor
@@ -109,23 +108,6 @@ def _is_cleared(parameter: torch.Tensor, version: int) -> bool:
         return True
     # Reading a distributed tensor would be a collective call.
     return _compat.version_of(gradient) != version and type(gradient) is torch.Tensor and not gradient.any()
-
-
-def observe_optimizers(
-    before: Callable[[Optimizer, Closure | None], Closure | None], after: Callable[[Optimizer], None]
-) -> None:
-    """Calls these around every optimizer's step. `before` may return another closure to step with."""
-
-    def pre_hook(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        # The first argument is the optimizer itself.
-        is_positional = len(args) > 1 and callable(args[1])
-        if (new := before(optimizer, args[1] if is_positional else kwargs.get("closure"))) is None:
-            return None
-        return ((args[0], new, *args[2:]), kwargs) if is_positional else (args, kwargs | {"closure": new})
-
-    hidden: Callable[..., Any] = torch.compiler.disable
-    register_optimizer_step_pre_hook(hidden(pre_hook))
-    register_optimizer_step_post_hook(hidden(lambda optimizer, *_: after(optimizer)))
 
 
 def loss_of(tensors: Any) -> Loss | None:

@@ -32,7 +32,7 @@ from torch import Tensor
 from .._errors import refused
 from .._state._memory import HostMemory
 from .._windlass import Arena, Client
-from . import _buckets
+from . import _buckets, _compat
 from ._buckets import buckets_of, fill, flat_of
 from ._compat import copy_each, unflattened
 
@@ -278,6 +278,7 @@ class Producers:
 
     def __init__(self, *tensors: Tensor) -> None:
         self._streams: set[Any] = set()
+        self._recorded: dict[torch.device, set[Any]] = {}
         for tensor in tensors:
             self.add(tensor)
 
@@ -286,8 +287,20 @@ class Producers:
         if not tensor.is_cpu and _has_streams(device := tensor.device):
             self._streams.add(_current_stream(device))
 
+    def recorder(self, device: torch.device) -> Callable[[Tensor], None] | None:
+        """Returns `add` for the tensors of a device with streams, in a form that runs no Python code."""
+        if not _has_streams(device):
+            return None
+        if (query := _compat.stream_query(device)) is None:
+            return self.add
+        # `next` takes the tensor for its default, and each element of the endless iterator records a stream.
+        return functools.partial(next, map(self._recorded.setdefault(device, set()).add, iter(query, None)))
+
     def mark_ready(self) -> None:
         """Lets a `DownloadQueue` use what has been computed on them, whichever stream is current then."""
+        for device, recorded in self._recorded.items():
+            while recorded:
+                self._streams.add(_compat.stream_of(device, recorded.pop()))
         while self._streams:
             if _is_asynchronous((stream := self._streams.pop()).device):
                 _side_stream(stream.device).wait_stream(stream)
@@ -317,7 +330,7 @@ class DownloadQueue:
         Producers(bucket[0]).mark_ready()
         self._pending.append(_Queued(bucket, target, encode))
         self._pending_bytes += target.nbytes
-        if 2 * self._pending_bytes >= _buckets.DEVICE_BYTES:
+        if bucket[0].is_cpu or 2 * self._pending_bytes >= _buckets.DEVICE_BYTES:
             self._start()
 
     def take_arrived(self) -> int:

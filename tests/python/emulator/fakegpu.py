@@ -178,6 +178,7 @@ def _install_cuda(torch):
         _nccl_version=lambda: 2 << 32 | 27 << 16,
         _nccl_version_suffix=lambda: b"",
         _cuda_emptyCache=lambda: None,
+        _cuda_getCurrentStream=lambda index: (accelerator.current_stream(index).stream_id, index, 1),
         _cuda_getCurrentRawStream=lambda index: 0,
         _cuda_clearCublasWorkspaces=lambda: None,
         _cuda_getArchFlags=lambda: None,

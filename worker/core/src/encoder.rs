@@ -458,9 +458,12 @@ impl Encoder {
         match feedback {
             ResidualFeedback::Unused { shard } if self.pending_push.is_some() => {
                 // Taking the payloads ensures that duplicate feedback has no effect.
-                for (slices, payload) in std::mem::take(&mut self.in_flight_payloads[shard]) {
-                    self.return_to_residual(shard, slices, &payload);
+                let payloads = std::mem::take(&mut self.in_flight_payloads[shard]);
+                if !payloads.is_empty() {
                     self.return_device_slices(shard);
+                }
+                for (slices, payload) in payloads {
+                    self.return_to_residual(shard, slices, &payload);
                 }
             }
             ResidualFeedback::Unused { .. } => {}

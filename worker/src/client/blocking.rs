@@ -9,6 +9,7 @@
 //! finish. Only the process that joined the run can use the client, not a forked child.
 
 mod device;
+mod device_overlap;
 mod in_place;
 mod rows;
 mod script;
@@ -35,9 +36,11 @@ use windlass_common::kernels::floats::{AlignedFloats, copy_sparse};
 use windlass_common::plan::{Cadence, Membership, Plan};
 use windlass_common::wire::WorkerReport;
 
+pub use device_overlap::OverlappedDevicePush;
 pub use in_place::InPlaceReduce;
 pub use script::BlockingGroup;
 
+use super::destination::PullDestination;
 use super::device::DeviceVariables;
 use super::error::ClientError;
 use super::gradient_buffers::Gradient;
@@ -572,7 +575,8 @@ impl BlockingClient {
             (mpsc::unbounded_channel(), mpsc::unbounded_channel());
         self.spawn_exchange(|mut inner| async move {
             let encoded = inner.client.timing.encode_time;
-            let exchange = inner.client.push_pull_streamed(work, gradient_chunks, &parameter_sender);
+            let destination = PullDestination::Stream(&parameter_sender);
+            let exchange = inner.client.push_pull_streamed(work, (gradient_chunks, None), destination);
             let result = inner.interrupt.race(exchange).await;
             let client = &mut inner.client;
             let (gradient, clients) = (needs_buffer.then(|| client.gradient()), client.clients().to_vec());

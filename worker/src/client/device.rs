@@ -78,6 +78,12 @@ impl DeviceVariables {
         Self { id, sent: sent.into(), pulled, codec, slice_map, received }
     }
 
+    /// Moves the destinations into the result, for a request in the background.
+    pub(super) fn take(&mut self) -> Self {
+        let (pulled, received) = (std::mem::take(&mut self.pulled), std::mem::take(&mut self.received));
+        Self { sent: Arc::clone(&self.sent), slice_map: self.slice_map.clone(), pulled, received, ..*self }
+    }
+
     /// Whether pulls write to planes, rather than only to the buffer on the host and to patches.
     pub(super) fn has_planes(&self) -> bool {
         self.pulled.iter().any(|variable| matches!(variable, Some(PulledVariable::Planes(_))))

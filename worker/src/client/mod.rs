@@ -68,12 +68,12 @@ use windlass_transport::{
     Pool, Role,
 };
 pub use windlass_worker_core::device::{CarriedResidual, DeviceFloats, Memory};
-use windlass_worker_core::{AckPolicy, Encoder, Event, Worker};
+use windlass_worker_core::{AckPolicy, DevicePush, Encoder, Event, Worker};
 pub use windlass_worker_core::{PushResult, Work};
 
 pub use windlass_worker_core::collective::{Compressor, Gathered, InPlace, Piece, Reduce, Tensors};
 
-pub use blocking::{BlockingClient, BlockingGroup, InPlaceReduce};
+pub use blocking::{BlockingClient, BlockingGroup, InPlaceReduce, OverlappedDevicePush};
 pub use device::{DeviceVariables, PulledVariable};
 pub use error::ClientError;
 pub use gradient_buffers::Gradient;
@@ -100,7 +100,7 @@ use crate::client::request::PipelineState;
 use crate::client::route::{CallStream, ShardRouter};
 use crate::client::shard_stream::{ShardStream, connect};
 use crate::client::streamed_push::{OutgoingPush, StreamedPush};
-use crate::client::streaming::{GradientChunk, ParameterSender};
+use crate::client::streaming::GradientChunk;
 use crate::client::timeouts::REJOINS_MAX;
 use crate::client::timing::ClientTiming;
 
@@ -697,22 +697,24 @@ impl Client {
         .await
     }
 
-    /// Pushes a gradient in chunks as it is computed, and forwards the next step's parameters to
-    /// `parameter_sender` as they arrive. If the codec needs the whole gradient, the push starts only when
-    /// the gradient is complete.
+    /// Pushes a gradient in chunks as it is computed, of which a device may encode a part, and pulls the next
+    /// step's parameters. If the codec needs the whole gradient, the push starts only when that is complete.
     ///
     /// # Errors
     /// The errors of [`pull`](Self::pull), or [`ClientError::Interrupted`] if the caller abandoned the
     /// gradient.
-    pub(crate) async fn push_pull_streamed(
+    async fn push_pull_streamed(
         &mut self,
         work: Work,
-        mut gradient_chunks: UnboundedReceiver<GradientChunk>,
-        parameter_sender: &ParameterSender,
+        (mut gradient_chunks, on_device): (UnboundedReceiver<GradientChunk>, Option<DevicePush>),
+        destination: PullDestination<'_>,
     ) -> Result<Next, ClientError> {
         let codec = self.session.plan.codecs.push;
         let outgoing_push = if codec.is_elementwise() {
-            self.encoder.begin_slices(work.client, self.core.step());
+            match on_device {
+                Some(push) => self.encoder.begin_slices_beside_device(push, work.client, self.core.step()),
+                None => self.encoder.begin_slices(work.client, self.core.step()),
+            }
             let (streamed, slices) = StreamedPush::new(
                 gradient_chunks,
                 codec,
@@ -726,12 +728,7 @@ impl Client {
             };
             self.encode_gradient(gradient, work)
         };
-        self.exchange_with_retries(
-            Event::Push { work, pull: true },
-            outgoing_push,
-            PullDestination::Stream(parameter_sender),
-        )
-        .await
+        self.exchange_with_retries(Event::Push { work, pull: true }, outgoing_push, destination).await
     }
 
     /// Lets the worker compute the next gradient while a push is in flight, if the plan allows two gradients

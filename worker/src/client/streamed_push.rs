@@ -5,13 +5,15 @@
 
 use std::sync::Arc;
 
+use bytemuck::cast_slice;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
-use windlass_common::codec::Codec;
+use windlass_common::codec::{Codec, Planes};
 use windlass_common::slice_map::SliceMap;
 use windlass_transport::{PooledFloats, bytes_of};
 use windlass_worker_core::Encoder;
+use windlass_worker_core::device::planes_of;
 
 use super::error::ClientError;
 use super::gradient_buffers::{Gradient, GradientPool};
@@ -78,6 +80,9 @@ impl StreamedPush {
                     self.encode_and_send(from, values, &mut encoder.lock(), slice_map)
                 }
                 Some(GradientChunk::Shared { from, bytes }) => self.send_shared(from, &bytes, slice_map),
+                Some(GradientChunk::BesideDevice { from, floats, variables }) => {
+                    self.send_beside_device(from, (&floats, &variables), &mut encoder.lock(), slice_map)
+                }
                 Some(GradientChunk::End) => self.is_complete = true,
                 Some(GradientChunk::Whole(gradient)) => {
                     (self.is_complete, self.full_gradient) = (true, Some(gradient))
@@ -113,6 +118,35 @@ impl StreamedPush {
         let until = std::mem::replace(&mut self.computed_from, from);
         for (slice, range) in slice_map.overlapping(from..until).rev() {
             self.send(slice.shard, bytes.slice((range.start - from) * 4..(range.end - from) * 4));
+        }
+    }
+
+    fn send_beside_device(
+        &mut self,
+        from: usize,
+        (floats, variables): (&Bytes, &[Option<Planes<Bytes>>]),
+        encoder: &mut Encoder,
+        slice_map: &SliceMap,
+    ) {
+        let until = std::mem::replace(&mut self.computed_from, from);
+        for (slice, range) in slice_map.overlapping(from..until).rev() {
+            let (codec, start) = (slice.part.codec(self.codec), slice.start as usize);
+            let raw = floats.slice(4 * range.start..4 * range.end);
+            let encoded = match &variables[slice.variable.index()] {
+                Some([scales, codes]) => {
+                    planes_of([scales, codes], codec, start..start + range.len()).concat().into()
+                }
+                None if codec == Codec::F32 => raw,
+                None => {
+                    let mut values = cast_slice::<u8, f32>(&raw).to_vec();
+                    Bytes::from_owner(SharedPayload(encoder.encode_slice(
+                        slice.shard,
+                        slice.index,
+                        &mut values,
+                    )))
+                }
+            };
+            self.send(slice.shard, encoded);
         }
     }
 

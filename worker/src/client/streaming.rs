@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
-use windlass_common::codec::Patch;
+use windlass_common::codec::{Patch, Planes};
 use windlass_common::ids::{ClientId, Step};
 use windlass_transport::PooledFloats;
 
@@ -30,6 +30,8 @@ pub(crate) enum GradientChunk {
     /// Like `Part`, but for an `f32` push. The bytes are sent without copying and retained until the push is
     /// answered.
     Shared { from: usize, bytes: Bytes },
+    /// Like `Shared`, with the whole flat gradient and the encoding of each variable that is on a device.
+    BesideDevice { from: usize, floats: Bytes, variables: Arc<[Option<Planes<Bytes>>]> },
     /// The earlier chunks were the whole gradient. With f32, they must all have been `Shared`.
     End,
     /// The complete gradient. If parts were sent before, they covered all of it.

@@ -15,11 +15,12 @@ from ..._errors import diagnostic, warn
 from ..._state._replica import Loss
 from ..._strategies import Average
 from .. import _compat, _registry
+from .._buckets import own_gradient
 from .._model._replica import TorchReplica
 from .._steps import Closure
 from .._transfer import Producers
 from ._early import EarlySending
-from ._flat import GradientLayout, GradientStates, own_gradient
+from ._flat import GradientLayout, GradientStates
 from ._in_place import Exchange
 from ._lockstep import Intent, Lockstep
 from ._loss import LossCheck, is_check_due
@@ -252,7 +253,7 @@ class AverageTraining(Training):
         is_blind = may_accumulate and not all(prefetch.is_done for prefetch in self.prefetches)
         self.strategy.pace = self.strategy.pace._replace(needs_lockstep=is_blind or self.lockstep.is_lost)
         if self._route is None or self._route.layout is not layout:
-            self._route = route_for(layout, self.strategy.client)
+            self._route = route_for(layout, self.strategy)
         return Exchange(self.strategy, self._route, weight, self.steps.take_examples(), loss)
 
     def _exchange(self, weight: int) -> None:

@@ -1,19 +1,18 @@
 """Starts to average gradients while the backward pass still computes those of earlier layers."""
 
-import functools
 import threading
 from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
 from torch.autograd.function import BackwardCFunction
-from torch.utils.hooks import RemovableHandle
 
 from ..._errors import refused
 from .._compat import gradient_hook_count, owns_memory
 from .._patches import watching_gradients
 from .._transfer import Producers
 from ._flat import GradientLayout, GradientStates
+from ._hooks import BucketHooks
 from ._in_place import Exchange
 
 # A smaller model is exchanged in one or two chunks, so there is nothing to overlap.
@@ -36,7 +35,7 @@ class EarlySending:
         self._has_unused = False
         # The layout whose parameters have the hooks.
         self._hooked: GradientLayout | None = None
-        self._hooks: list[RemovableHandle] = []
+        self._hooks = BucketHooks((), (), self._on_bucket)
         self._backward: _Backward | None = None
 
     def run(
@@ -57,6 +56,9 @@ class EarlySending:
             return None
         unused = _unreachable(roots, layout.parameters) if self._has_unused else set()
         held_back = self._held_back(layout, before, unused)
+        # An unused parameter may have a gradient from an earlier backward pass.
+        for index in unused:
+            self._hooks.producers.add(layout.parameters[index])
         self._backward = backward = _Backward(layout, before, held_back, unused, begin)
         try:
             with watching_gradients(backward.on_read):
@@ -82,25 +84,16 @@ class EarlySending:
             self._unhook()
             self._hooked = layout
             last = {bucket.stop - 1 for bucket in layout.buckets}
-            parameters: list[Any] = layout.parameters
-            # On a GPU, only a gradient's own hook can tell which stream computes it.
-            self._hooks = [
-                parameter.register_post_accumulate_grad_hook(
-                    functools.partial(self._on_gradient, index in last)
-                )
-                for index, parameter in enumerate(parameters)
-                if index in last or not parameter.is_cpu
-            ]
+            self._hooks = BucketHooks(layout.parameters, last, self._on_bucket)
         return gradient_hook_count(layout.parameters) == len(self._hooks)
 
     def _unhook(self) -> None:
-        while self._hooks:
-            self._hooks.pop().remove()
+        self._hooks.remove()
         self._hooked = None
 
-    def _on_gradient(self, ends_bucket: bool, parameter: torch.Tensor) -> None:
+    def _on_bucket(self) -> None:
         if self._backward is not None:
-            self._backward.on_gradient(parameter, ends_bucket)
+            self._backward.on_bucket(self._hooks.producers)
 
     def _held_back(self, layout: GradientLayout, before: GradientStates, unused: set[int]) -> int:
         """Returns the index of the first gradient that must wait for the end of the backward pass."""
@@ -129,8 +122,6 @@ class _Backward:
         self._layout, self._before, self._held_back, self._begin = layout, before, held_back, begin
         self._unused = unused
         self.exchange: Exchange | None = None
-        # An unused parameter may have a gradient from an earlier backward pass.
-        self._producers = Producers(*(layout.parameters[index] for index in unused))
         # The number of buckets that have been found complete, and their gradients as they were then.
         self._complete, self.final = 0, GradientStates([], [])
         # Autograd calls hooks from one thread per device.
@@ -143,13 +134,12 @@ class _Backward:
         with self._lock:
             self._reads[id(parameter)] = 0 if self.exchange is None else self.exchange.sent
 
-    def on_gradient(self, parameter: torch.Tensor, ends_bucket: bool) -> None:
+    def on_bucket(self, producers: Producers) -> None:
         """Sends the buckets that no longer wait for an earlier one."""
         with self._lock:
-            self._producers.add(parameter)
-            while ends_bucket and self._complete_next():
+            while self._complete_next():
                 if len(self.final.gradients) <= self._held_back:
-                    self._producers.mark_ready()
+                    producers.mark_ready()
                     self.exchange = self.exchange or self._begin()
                     self.exchange.send(self._complete)
 

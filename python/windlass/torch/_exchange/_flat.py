@@ -1,18 +1,17 @@
 """Describes gradients, and converts them to the flat float32 arrays that the servers receive."""
 
 import operator
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 from .. import _buckets
+from .._buckets import own_gradient
 from .._compat import versions_of
 from .._model._replica import dtype_name
 
-# Returns a parameter's `grad`, which `watching_gradients` does not notice.
-own_gradient: Callable[[Tensor], Tensor | None] = Tensor.grad.__get__  # type: ignore[union-attr]
 _is_trained = operator.attrgetter("requires_grad")
 
 
@@ -27,7 +26,7 @@ class GradientLayout:
         self.names, self.parameters = list(trained), list(trained.values())
         # The index of each parameter by its id.
         self.indices = {id(parameter): index for index, parameter in enumerate(self.parameters)}
-        self.lengths = [parameter.numel() * (1 + parameter.is_complex()) for parameter in self.parameters]
+        self.lengths = _buckets.lengths_of(self.parameters)
         self.elements = sum(self.lengths)
         # The gradient of a parameter has the parameter's type, unless the script has set `grad_dtype`.
         self.dtypes = [
@@ -71,12 +70,6 @@ class GradientStates(NamedTuple):
         """Returns whether each gradient has been replaced or modified in between."""
         replaced = map(operator.is_not, self.gradients, later.gradients)
         return list(map(operator.or_, replaced, map(operator.ne, self.versions, later.versions)))
-
-
-def gradient_of(parameter: Tensor) -> Tensor:
-    """Returns a parameter's gradient, or zeros on the host if it has none."""
-    gradient = own_gradient(parameter)
-    return torch.zeros_like(parameter, device="cpu") if gradient is None else gradient.detach()
 
 
 def flatten(gradient: Tensor) -> Tensor:

@@ -13,12 +13,11 @@ from ..._state._replica import Loss
 from ..._strategies import Gradients
 from ..._strategies.choice import use_updates
 from .. import _patches
+from .._buckets import own_gradient
 from .._model._replica import TorchReplica
 from .._steps import Closure
 from .._tables import _row_steps
-from .._transfer import download
 from ._early import ELEMENTS_MIN
-from ._flat import flatten, gradient_of, own_gradient
 from ._optim import Hyperparameters
 from ._overlap import Overlap
 from ._training import Training
@@ -36,7 +35,7 @@ class GradientsTraining(Training):
         self._optimizer, self._hyperparameters = optimizer, Hyperparameters(optimizer)
         self._overlap: Overlap | None = None
         # The learning rate of a push that started during the backward pass.
-        self._overlapped_lr: float | None = None
+        self._overlapped_lr = 0.0
         # The loss of the backward pass in progress.
         self._loss: Loss | None = None
         link, strategy.has_asked_for_overlap = strategy.launcher, overlap
@@ -45,10 +44,7 @@ class GradientsTraining(Training):
         is_useful = link.overlaps and strategy.variables.layout.size > ELEMENTS_MIN and not replica.tables
         is_wanted = not self._is_overlap_optional or link.overlap_request == "if_possible" and is_useful
         if is_wanted and not link.syncs_in_background:
-            self._flat = strategy.variables.empty()
-            named, places = self._parameters(), strategy.variables.places
-            views = [torch.from_numpy(self._flat[places[name]]) for name in named]
-            self._overlap = Overlap(named, views, self._send_from, self._reject_overlap)
+            self._overlap = Overlap(strategy.buffers, self._begin_push, self._send_from, self._reject_overlap)
         self._changes = changes = contextlib.ExitStack()
         changes.enter_context(optimizer.register_state_dict_pre_hook(self._on_state_read))
         changes.enter_context(optimizer.register_load_state_dict_pre_hook(self._on_state_load))
@@ -84,8 +80,12 @@ class GradientsTraining(Training):
             )
 
     def backward(self, run_backward: Callable[[], None], roots: Any, loss: Loss | None) -> None:
+        def run_overlapped() -> None:
+            with contextlib.nullcontext() if self._overlap is None else self._overlap.backward():
+                run_backward()
+
         self._loss = loss
-        super().backward(run_backward, roots, loss)
+        super().backward(run_overlapped, roots, loss)
 
     def _reject_overlap(self, problem: str) -> None:
         """The first step has sent nothing yet, so it can still do without overlap."""
@@ -96,17 +96,12 @@ class GradientsTraining(Training):
     def _complete_overlap(self, overlap: Overlap, lr: float) -> None:
         if self._is_overlap_optional and overlap.is_first_step and not overlap.is_untouched():
             self._is_overlap_possible = False
-        if self._overlapped_lr is not None:
-            for name, pushed in self.strategy.buffers.pushed_statistics().items():
-                if pushed.tobytes() != self._flat[self.strategy.variables.places[name]].tobytes():
-                    self._reject_overlap(f"{name} changed between backward() and optimizer.step()")
-        self._begin_overlapped_push(lr)
+        if overlap.has_begun:
+            self._check_lr(lr)
         overlap.complete()
-        self._overlapped_lr = None
         if not self._is_overlap_possible:
             overlap.remove()
             self._overlap = None
-            del self._flat
 
     def before_step(self, optimizer: Optimizer, closure: Closure | None) -> Closure | None:
         raise refused(
@@ -120,40 +115,34 @@ class GradientsTraining(Training):
             loss = None if closure is None else closure()
         lr, parameters = self._hyperparameters.current_lr(), self._parameters()
         self.strategy.before_step()
-        self.strategy.check_unedited()
+        if not self.strategy.launcher.syncs_in_background:
+            self.strategy.check_unedited()
         _row_steps.step(self._optimizer)
         if type(None) in map(type, map(own_gradient, parameters.values())):
             self._warn_about_unused(parameters)
         self.steps.on_optimizer_step(self._optimizer)
+        begun = (
+            self.strategy.buffers.update if self._overlap is not None and self._overlap.has_begun else None
+        )
         if self._overlap is not None:
             self._complete_overlap(self._overlap, lr)
-        if self._overlap is None and not self.strategy.launcher.syncs_in_background:
-            self.strategy.push(None, self.steps.take_examples(), lr, self.steps.loss)
-        elif self._overlap is None:
-            copies = download([gradient_of(p) for p in parameters.values()], torch.Tensor.to_dense)
-            gradients = {name: flatten(copy).numpy() for name, copy in zip(parameters, copies, strict=True)}
-            self.strategy.push(gradients, self.steps.take_examples(), lr, self.steps.loss)
-        else:
-            self.strategy.push(self._flat, self.steps.take_examples(), lr, self.steps.loss)
+        self.strategy.push(begun, self.steps.take_examples(), lr, self.steps.loss)
         _row_steps.after_step()
         self._count_step(self._optimizer)
         return loss
 
-    def _send_from(self, parameter: int) -> None:
-        lr = self._hyperparameters.current_lr()
-        self._begin_overlapped_push(lr)
-        self.strategy.push_from(parameter, self._flat, self.steps.peek_examples(), lr, self._loss)
+    def _begin_push(self) -> None:
+        self._overlapped_lr = self._hyperparameters.current_lr()
+        self.strategy.before_step()
+
+    def _send_from(self, variable: int) -> None:
+        self._check_lr(lr := self._hyperparameters.current_lr())
+        self.strategy.push_from(variable, self.steps.peek_examples(), lr, self._loss)
         # Only the first part of a push has a loss, and reading it waits for the GPU.
         self._loss = None
 
-    def _begin_overlapped_push(self, lr: float) -> None:
-        if self._overlapped_lr is None:
-            self.strategy.before_step()
-            # Buffers are the last variables, so they are sent first.
-            for name, delta in self.strategy.buffers.pushed_statistics().items():
-                self._flat[self.strategy.variables.places[name]] = delta
-            self._overlapped_lr = lr
-        elif self._overlapped_lr != lr:
+    def _check_lr(self, lr: float) -> None:
+        if self._overlapped_lr != lr:
             self._reject_overlap("the learning rate changed between backward() and optimizer.step()")
 
     def finish(self) -> None:

@@ -15,7 +15,7 @@ from ..._state._replica import Loss
 from ..._strategies import Average
 from ..._strategies.average import Bucket
 from .. import _buckets
-from ._flat import own_gradient
+from .._buckets import own_gradient
 from ._routes import Route, is_sparse
 
 # What a worker has for a parameter.
@@ -68,20 +68,14 @@ class Exchange:
         """
         groups = [group for optimizer in optimizers for group in optimizer.param_groups]
         settings = repr([float(group["lr"]) for group in groups if group.get("lr") is not None]).encode()
-        gradients: list[Any] = list(map(own_gradient, self.layout.parameters))
+        gradients = self._gradients()
         own, buckets = _kinds(gradients), self._last_buckets()
         note = own + _WEIGHT_AND_LOSS.pack(self.weight, math.nan if loss is None else float(loss))
         notes = self._strategy.finish_in_place(buckets, settings, note)
         table = np.frombuffer(b"".join(notes), np.uint8).reshape(len(notes), len(note))
         kinds = table.max(axis=0, initial=_NONE).tobytes()
         for index, bucket in enumerate(self.layout.buckets):
-            is_dense = set(own[bucket] + kinds[bucket]) == {_DENSE}
-            if is_dense and self._route.is_in_place(index):
-                continue
-            if is_dense and _are_ordinary(gradients[bucket]):
-                self._route.store(index, gradients[bucket])
-            else:
-                self._store_each(index, bucket, kinds[bucket])
+            self._store(index, gradients[bucket], own[bucket], kinds[bucket])
         self._route.end()
         losses = [_WEIGHT_AND_LOSS.unpack(note[-_WEIGHT_AND_LOSS.size :]) for note in notes]
         total: int = sum(weight for weight, _ in losses)
@@ -90,9 +84,22 @@ class Exchange:
             loss.data = torch.full_like(loss, sum(weight * value for weight, value in losses) / total)
         return self.weight / total if total else 0
 
-    def _store_each(self, index: int, bucket: slice, kinds: bytes) -> None:
+    def _gradients(self) -> list[Any]:
+        return list(map(own_gradient, self.layout.parameters))
+
+    def _store(self, index: int, gradients: list[Any], own: bytes, kinds: bytes) -> None:
+        """Stores the means of a bucket. The bytes say what this worker, and any, had for each parameter."""
+        is_dense = set(own + kinds) == {_DENSE}
+        if is_dense and self._route.is_in_place(index):
+            return
+        if is_dense and _are_ordinary(gradients):
+            self._route.store(index, gradients)
+        else:
+            self._store_each(index, kinds)
+
+    def _store_each(self, index: int, kinds: bytes) -> None:
         """Stores the means of a bucket in which some gradient is missing, sparse or not contiguous."""
-        parameters = self.layout.parameters[bucket]
+        parameters = self.layout.parameters[bucket := self.layout.buckets[index]]
         if set(kinds) == {_DENSE} and len(parameters) > 1:
             return self._route.store(index, list(map(_writable_gradient, parameters)))
         pieces = torch.split(self._route.mean(index), self.layout.lengths[bucket])
@@ -133,11 +140,8 @@ class Exchange:
     def _hand_over(self, count: int) -> None:
         for index in range(self.sent_buckets, count):
             parameters = self.layout.parameters[self.layout.buckets[index]]
-            gradients: list[Any] = list(map(own_gradient, parameters))
-            if not (is_whole := type(None) not in map(type, gradients)):
-                pairs = zip(parameters, gradients, strict=True)
-                gradients = [torch.zeros_like(parameter) if own is None else own for parameter, own in pairs]
-            self._route.put(index, gradients, may_overwrite=is_whole)
+            is_whole = type(None) not in map(type, map(own_gradient, parameters))
+            self._route.put(index, _buckets.gradients_of(parameters), may_overwrite=is_whole)
         self.sent_buckets = count
 
 

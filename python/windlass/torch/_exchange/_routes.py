@@ -15,10 +15,10 @@ from torch import Tensor
 
 from ..._state._memory import HostMemory
 from ..._state._replica import Loss
-from ..._strategies.average import Bucket
+from ..._strategies.average import Average, Bucket
 from ..._windlass import Client
 from .. import _buckets
-from .._codecs import Coding, OnDevice, has_twin, part_of, places_of
+from .._codecs import Coding, OnDevice, has_room, has_twin, part_of, places_of
 from .._compat import copy_each, owns_memory, unflattened
 from .._transfer import DownloadQueue, PinnedMemory, QueuedWork, uploaded
 from ._flat import GradientLayout, flatten
@@ -70,9 +70,11 @@ class Route(abc.ABC):
         """Called when the means have been stored."""
 
 
-def route_for(layout: GradientLayout, client: Client) -> Route:
+def route_for(layout: GradientLayout, strategy: Average) -> Route:
     """Returns a new route."""
-    return HostRoute(layout, client) if layout.is_on_host else DeviceRoute(layout, client)
+    if layout.is_on_host:
+        return HostRoute(layout, strategy.client)
+    return DeviceRoute(layout, strategy.client, strategy.launcher.workers_per_gpu)
 
 
 class HostRoute(Route):
@@ -168,11 +170,13 @@ class EncodedBucket:
 class DeviceRoute(Route):
     """The route of gradients on devices, which encode them straight into the memory that is exchanged."""
 
-    def __init__(self, layout: GradientLayout, client: Client) -> None:
+    def __init__(self, layout: GradientLayout, client: Client, workers_per_gpu: int) -> None:
         super().__init__(layout)
         self._client, self._first_parameters = client, [layout.parameters[b.start] for b in layout.buckets]
         codecs = (client.reduce_codecs(layout.dtypes[bucket.start]) for bucket in layout.buckets)
         self._buckets = list(map(EncodedBucket, codecs, self._lengths))
+        if self._buckets and self._buckets[0].push.has_residual and not self._has_room(workers_per_gpu):
+            self._buckets = [EncodedBucket(("f32", "f32"), lengths) for lengths in self._lengths]
         self._places = places_of(list(map(sum, self._lengths)))
         sent, means = zip(*(bucket.sizes for bucket in self._buckets), strict=True)
         # Neighbors in an arena are lent together, so the only gaps are those that floats need to be aligned.
@@ -186,6 +190,15 @@ class DeviceRoute(Route):
         # The number of buckets that have arrived, which is negative while the loss has not.
         self._arrived = 0
         self._carried: Any = None
+
+    def _has_room(self, workers: int) -> bool:
+        """Whether the devices can hold the old residual and the new one."""
+        sizes: dict[torch.device, list[int]] = {}
+        for first, lengths in zip(self._first_parameters, self._lengths, strict=True):
+            if not first.is_cpu:
+                sizes.setdefault(first.device, []).append(4 * sum(lengths))
+        work = "encodes this worker's gradients"
+        return all(has_room(device, own, 2, workers, work) for device, own in sizes.items())
 
     def begin(self, loss: Loss | None) -> None:
         self._uploads.wait_unless_done()

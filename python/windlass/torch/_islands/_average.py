@@ -1,6 +1,6 @@
 """Averages an island's gradients with those of the other workers, starting during the backward pass.
 
-The leader sends a bucket once DDP or FSDP2 has reduced its gradients within the island. When all means have
+The leader sends a bucket once DDP has reduced its gradients within the island. When all means have
 arrived, it passes them on to the other processes.
 """
 
@@ -9,7 +9,6 @@ import itertools
 import operator
 import threading
 import weakref
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
@@ -19,15 +18,15 @@ from torch.distributed import GradBucket
 from torch.nn.parallel import DistributedDataParallel
 
 from ..._runtime._island import Island
-from ..._state._devices import is_dtensor
 from ..._state._replica import Loss
 from ..._strategies import Average
+from .._buckets import own_gradient
 from .._exchange._early import ELEMENTS_MIN
-from .._exchange._flat import GradientLayout, own_gradient
+from .._exchange._flat import GradientLayout
 from .._exchange._in_place import Exchange
 from .._exchange._routes import Route, route_for
 from .._exchange._training import Training
-from .._transfer import Download, Producers
+from .._transfer import Producers
 from .._uncompiled import uncompiled
 from . import _group
 from ._replica import IslandReplica
@@ -43,14 +42,12 @@ class IslandAverage:
         self._route: Route | None = None
         self._hooked = weakref.WeakSet[Any]()
         self._early: _EarlyBuckets | None = None
-        # Whether all processes gather each sharded gradient as soon as it is reduced.
-        self._gathers = self._has_gather_hooks = False
+        self._is_overlapping = False
         island.expose(self)
 
     def _route_for(self, strategy: Average, named: dict[str, Tensor]) -> Route:
         if self._route is None or named is not self._named:
-            layout = GradientLayout(_holders(named) if self._replica.is_sharded else named)
-            self._named, self._route = named, route_for(layout, strategy.client)
+            self._named, self._route = named, route_for(GradientLayout(named), strategy)
         return self._route
 
     def allows_overlap(self, leading: Training) -> bool:
@@ -62,19 +59,15 @@ class IslandAverage:
         )
 
     @contextlib.contextmanager
-    def overlapping(
+    def backward(
         self,
         named: dict[str, Tensor],
         wrappers: Iterable[DistributedDataParallel],
         leader: tuple[Training, Loss | None] | None,
+        overlaps: bool,
     ) -> Iterator[None]:
-        """Within a backward pass, sends these gradients early. The leader passes its training and loss."""
-        if self._replica.is_sharded and not self._has_gather_hooks:
-            self._has_gather_hooks = True
-            sharded: Iterable[Any] = filter(is_dtensor, named.values())
-            for parameter in sharded:
-                parameter.register_post_accumulate_grad_hook(self._on_shard)
-        if leader is not None:
+        """Surrounds a backward pass that reduces these gradients. The leader passes its training and loss."""
+        if leader is not None and overlaps:
             leading, loss = leader
             strategy = leading.strategy
             assert isinstance(strategy, Average)
@@ -86,11 +79,11 @@ class IslandAverage:
             self._early = _EarlyBuckets(
                 route.layout, named, lambda: Exchange(strategy, route, 1, leading.steps.take_examples(), loss)
             )
-        self._gathers = True
+        self._is_overlapping = overlaps
         try:
             yield
         finally:
-            self._gathers = False
+            self._is_overlapping = False
 
     def _hook(self, wrapper: DistributedDataParallel) -> None:
         """Does what DDP does without a hook, which the other processes therefore do not need."""
@@ -111,14 +104,8 @@ class IslandAverage:
             wrapper.register_comm_hook(None, uncompiled(reduce))
 
     def _on_bucket(self, bucket: GradBucket) -> None:
-        if self._gathers and self._early is not None and not bucket.buffer().is_sparse:
+        if self._is_overlapping and self._early is not None and not bucket.buffer().is_sparse:
             self._early.offer(bucket.parameters(), bucket.gradients())
-
-    def _on_shard(self, parameter: Tensor) -> None:
-        if self._gathers and parameter.grad is not None:
-            whole = _group.whole(parameter.grad)
-            if self._early is not None:
-                self._early.offer_later(parameter, Download([whole]))
 
     def finish(self, leading: Training, named: dict[str, Tensor], loss: Loss | None) -> None:
         """On the leader, gives all processes the mean of these gradients."""
@@ -128,21 +115,10 @@ class IslandAverage:
         exchange = None if early is None else early.exchange
         strategy.has_overlapped |= exchange is not None
         exchange = exchange or Exchange(strategy, route, 1, leading.steps.take_examples(), loss)
-        if not replica.is_sharded:
-            exchange.finish(replica.state.optimizers())
-            present = map(operator.is_not, map(own_gradient, named.values()), itertools.repeat(None))
-            names = "\n".join(itertools.compress(named, present))
-            self._island.tell(self._share_means, names)
-            return self._share_means(names)
-        holders, sent = route.layout.named, route.layout.names[: exchange.sent]
-        for name, gradient in replica.read_gradients(route.layout.names[exchange.sent :]).items():
-            holders[name].grad = gradient
-        for name in sent:
-            holders[name].grad = torch.empty(holders[name].shape, dtype=holders[name].dtype, device="cpu")
         exchange.finish(replica.state.optimizers())
-        replica.write_gradients({name: h.grad for name, h in holders.items() if h.grad is not None})
-        for holder in holders.values():
-            holder.grad = None
+        present = map(operator.is_not, map(own_gradient, named.values()), itertools.repeat(None))
+        self._island.tell(self._share_means, names := "\n".join(itertools.compress(named, present)))
+        self._share_means(names)
 
     def _share_means(self, names: str) -> None:
         parameters = self._replica.tensors_named(names.splitlines())
@@ -151,14 +127,6 @@ class IslandAverage:
                 parameter.grad = torch.empty_like(parameter)
         gradients: list[Any] = list(map(own_gradient, parameters))
         _group.broadcast_each(gradients)
-
-
-def _holders(named: dict[str, Tensor]) -> dict[str, Tensor]:
-    """Returns tensors on the host that stand in for sharded parameters, and take no memory."""
-    return {
-        name: torch.empty((), dtype=parameter.dtype, device="cpu").expand(parameter.shape).requires_grad_()
-        for name, parameter in named.items()
-    }
 
 
 class _EarlyBuckets:
@@ -170,7 +138,6 @@ class _EarlyBuckets:
         self._buckets, self._begin, self._lock = layout.buckets, begin, threading.Lock()
         self._ids = list(map(id, map(named.__getitem__, layout.names)))
         self._reduced: dict[int, Tensor] = {}
-        self._downloads = deque[tuple[Tensor, Download]]()
         self.exchange: Exchange | None = None
 
     def offer(self, parameters: Sequence[Tensor], gradients: Sequence[Tensor]) -> None:
@@ -183,10 +150,3 @@ class _EarlyBuckets:
                     break
                 self.exchange = self.exchange or self._begin()
                 self.exchange.send_instead(list(map(self._reduced.pop, self._ids[bucket])))
-
-    def offer_later(self, parameter: Tensor, download: Download) -> None:
-        """Offers a gradient, and any earlier ones, if they have reached the host."""
-        self._downloads.append((parameter, download))
-        while self._downloads and self._downloads[0][1].is_done():
-            parameter, download = self._downloads.popleft()
-            self.offer([parameter], download.wait())

@@ -61,7 +61,7 @@ def whole(tensor: Any) -> Tensor:
 
 def assign(target: Any, source: Tensor | None) -> None:
     """Gives a tensor in all processes the contents that the leader passes."""
-    device = _device_for(target)
+    device = device_for(target)
     is_in_place = not is_dtensor(target) and target.is_contiguous() and target.device == device
     buffer = target.data if is_in_place else torch.empty(target.shape, dtype=target.dtype, device=device)
     if source is not None and source.is_cpu:
@@ -78,7 +78,7 @@ def assign(target: Any, source: Tensor | None) -> None:
 
 def leaders(tensor: Tensor) -> Tensor:
     """Returns the leader's version of a tensor that is not sharded, and may overwrite this one with it."""
-    buffer = tensor.data.to(_device_for(tensor)).contiguous()
+    buffer = tensor.data.to(device_for(tensor)).contiguous()
     if size() > 1:
         dist.broadcast(buffer, 0)
     return buffer
@@ -95,8 +95,8 @@ def broadcast_each(tensors: Sequence[Tensor]) -> None:
         tensor.copy_(leaders(tensor))
 
 
-def _device_for(tensor: Tensor) -> torch.device:
-    """NCCL can send only tensors that are on a GPU."""
+def device_for(tensor: Tensor) -> torch.device:
+    """Returns the device on which a tensor is sent. NCCL can send only tensors that are on a GPU."""
     needs_gpu = tensor.is_cpu and _is_open() and "cpu" not in dist.get_backend_config()
     return torch.device(dist.get_backend_config().partition(":")[0]) if needs_gpu else tensor.device
 

@@ -2,11 +2,10 @@
 
 import contextlib
 import functools
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-import torch
 from torch import Tensor, nn
 
 from ..._errors import refused
@@ -15,11 +14,11 @@ from ..._state import _random, _tree
 from ..._state._devices import is_dtensor
 from ..._state._layout import FlatLayout
 from ..._state._packer import Packer
-from .. import _weight_copies
-from .._model._replica import TorchReplica
-from .._transfer import download
+from .. import _buckets, _weight_copies
+from .._model._replica import TorchReplica, uncompiled
 from . import _group
 from ._sharded import ShardedPacker
+from ._shards import Shards
 
 
 class IslandReplica(TorchReplica):
@@ -36,6 +35,8 @@ class IslandReplica(TorchReplica):
         # FSDP swaps a module's parameters in a forward pass, and `state_dict` swaps them back, which all
         # processes would have to do together. A sharded model is therefore inspected only once.
         self._fixed_saved: dict[str, tuple[str, Tensor]] = {}
+        # The buckets of the tensors that have been gathered or scattered, by their names, each on a line.
+        self._shards: dict[str, Shards] = {}
         self._reshard()
         super().__init__(modules, *arguments)
         parameters: dict[str, Any] = self.parameters()
@@ -70,21 +71,69 @@ class IslandReplica(TorchReplica):
     def packer(self, layout: FlatLayout, indices: Mapping[str, int]) -> Packer:
         return ShardedPacker(self, layout, indices) if self.is_sharded else super().packer(layout, indices)
 
-    def gather(self, names: Collection[str], targets: list[Tensor]) -> None:
-        """Copies all shards of these tensors into tensors of the leader."""
-        for target, tensor in zip(targets, self._select(names), strict=True):
-            target.copy_(self._contents(tensor))
+    def _shards_of(self, lines: str) -> tuple[Shards, list[Tensor]]:
+        tensors = self.tensors_named(lines.splitlines())
+        if lines not in self._shards:
+            self._shards[lines] = Shards(tensors)
+        return self._shards[lines], tensors
+
+    def gathered(self, names: Collection[str]) -> Iterator[tuple[slice, Tensor]]:
+        """On the leader, yields each bucket of these tensors with all shards. The caller must take all."""
+        self._island.tell(self._follow_gather, lines := "\n".join(names))
+        return self._gather(lines)
+
+    def _gather(self, lines: str) -> Iterator[tuple[slice, Tensor]]:
+        shards, tensors = self._shards_of(lines)
+        return (
+            (bucket, shards.gather(index, tensors[bucket])) for index, bucket in enumerate(shards.buckets)
+        )
+
+    def _follow_gather(self, lines: str) -> None:
+        for _ in self._gather(lines):
+            pass
+
+    def scatter(self, names: Collection[str], flat_of: Callable[[slice], Tensor]) -> None:
+        """On the leader, gives all processes their shards of the result of `flat_of` for each bucket."""
+        if names:
+            self._count_write()
+            self._island.tell(self._scatter, lines := "\n".join(names))
+            self._scatter(lines, flat_of)
+
+    def _scatter(self, lines: str, flat_of: Callable[[slice], Tensor] | None = None) -> None:
+        if not self._fixed_parameters.keys().isdisjoint(lines.splitlines()):
+            # Otherwise the next forward pass could use parameters that an earlier one has gathered.
+            self._reshard()
+        shards, tensors = self._shards_of(lines)
+        with _weight_copies.moving_along(tensors):
+            for index, bucket in enumerate(shards.buckets):
+                shards.scatter(index, tensors[bucket], None if flat_of is None else flat_of(bucket))
+
+    def _flat_buckets(self, names: Collection[str]) -> Iterator[tuple[Tensor, list[int]]]:
+        if not self.is_sharded:
+            return super()._flat_buckets(names)
+        lengths = self._shards_of("\n".join(names))[0].lengths
+        return ((_buckets.real_flat_of([flat]), lengths[bucket]) for bucket, flat in self.gathered(names))
 
     @contextlib.contextmanager
     def writing(self, names: Collection[str], tensors: Collection[Tensor]) -> Iterator[None]:
         """For a sharded model, the tensors are whole copies."""
+        if self.is_sharded:
+            yield
+            whole = list(tensors)
+            return self.scatter(names, lambda bucket: _buckets.flat_of(whole[bucket]))
         with super().writing(names, tensors):
             yield
-        if self.is_sharded:
-            self._store(list(names), list(tensors))
-        elif names:
+        if names:
             self._island.tell(self._follow_write, "\n".join(names))
             _group.broadcast_each(list(tensors))
+
+    def in_order_of_reduction(self, named: dict[str, Tensor]) -> dict[str, Tensor]:
+        """Sorts parameters so that FSDP2 reduces the last first. Those of outer modules come last there."""
+        inner = (module for module in self._fsdp_modules if len(_find([module], "FSDPModule")) == 1)
+        ids = {id(module) for module in inner}
+        paths = [name for name, module in self._named("named_modules") if id(module) in ids]
+        starts = tuple(f"{uncompiled(path.removesuffix('.'))}." for path in paths)
+        return dict(sorted(named.items(), key=lambda item: item[0].startswith(starts)))
 
     def _follow_write(self, names: str) -> None:
         with _weight_copies.moving_along(tensors := self.tensors_named(names.splitlines())):
@@ -119,7 +168,7 @@ class IslandReplica(TorchReplica):
     def _send_shards(self, source: str, names: list[str]) -> None:
         tensors = self._saved() if source == "saved" else self._tensors()
         for name in names:
-            _group.whole(tensors[name].grad if source == "gradients" else tensors[name])
+            _group.whole(tensors[name])
 
     def _store(self, names: list[str], sources: list[Tensor]) -> None:
         if names:
@@ -134,25 +183,6 @@ class IslandReplica(TorchReplica):
         with _weight_copies.moving_along([tensors[name] for name in names]):
             for name, source in zip(names, sources, strict=True):
                 _group.assign(tensors[name], source)
-
-    def read_gradients(self, names: list[str]) -> dict[str, Tensor]:
-        """Returns the gradients of these parameters on the host, as far as they have one."""
-        parameters = self.parameters()
-        found = {name: gradient for name in names if (gradient := parameters[name].grad) is not None}
-        copies = download(self._announce("gradients", found, list(found.values())), _group.whole)
-        return dict(zip(found, copies, strict=True))
-
-    def write_gradients(self, gradients: dict[str, Tensor]) -> None:
-        """Replaces gradients in all processes."""
-        self._island.tell(self._assign_gradients, list(gradients), [None] * len(gradients))
-        self._assign_gradients(list(gradients), list(gradients.values()))
-
-    def _assign_gradients(self, names: list[str], sources: Sequence[Tensor | None]) -> None:
-        parameters = self.parameters()
-        for name, source in zip(names, sources, strict=True):
-            if parameters[name].grad is None:
-                parameters[name].grad = torch.empty_like(parameters[name])
-            _group.assign(parameters[name].grad, source)
 
     def shared_state(self) -> Any:
         if not self.is_sharded:

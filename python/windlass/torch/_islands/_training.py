@@ -19,17 +19,16 @@ from ..._state._devices import is_dtensor
 from ..._state._replica import Loss
 from ..._strategies import Average
 from .. import _registry
-from .._compat import version_of
 from .._exchange._events import TrainingEvents
 from .._exchange._flat import GradientLayout, GradientStates
 from .._exchange._training import Training
 from .._model._measures import checksum
-from .._model._replica import local_part
 from .._steps import Closure
 from .._transfer import download
 from ._average import IslandAverage
 from ._replica import IslandReplica
 from ._sampling import record_whole_loaders
+from ._sharded_average import ShardedAverage, sharded_states
 
 
 class IslandTraining(TrainingEvents):
@@ -62,7 +61,8 @@ class IslandTraining(TrainingEvents):
         self._are_gradients_averaged = False
         # The parameters whose gradients have been compared between the processes.
         self._compared: set[str] = set()
-        self._average, self._overlaps = IslandAverage(island, replica), False
+        self._average = (ShardedAverage if replica.is_sharded else IslandAverage)(island, replica)
+        self._overlaps = False
         self._layout: GradientLayout | None = None
         # The results of `_reduced` by the wrappers that reduce, and that of `_trained` under None.
         self._selections: dict[object, dict[str, torch.Tensor]] = {}
@@ -122,8 +122,8 @@ class IslandTraining(TrainingEvents):
     def trains(self, optimizer: Optimizer) -> bool:
         if self.island.is_leader:
             return self.leading.trains(optimizer)
-        own = {id(parameter) for parameter in self.replica.parameters().values()}
-        return any(id(parameter) in own for parameter in _registry.parameters_of(optimizer))
+        own = set(map(id, self.replica.parameters().values()))
+        return not own.isdisjoint(map(id, _registry.parameters_of(optimizer)))
 
     def backward(self, run_backward: Callable[[], None], roots: Any, loss: Loss | None) -> None:
         if not self._is_prepared:
@@ -136,11 +136,8 @@ class IslandTraining(TrainingEvents):
         before, leader = self._gradient_states(reduced), None
         if self.island.is_leader:
             leader = self.leading, self.leading.steps.loss_before_step(loss)
-        overlapping = self._average.overlapping(reduced, self._wrappers, leader)
-        with (
-            _scaled(roots, self._scale),
-            overlapping if reduced and self._overlaps else contextlib.nullcontext(),
-        ):
+        averaging = self._average.backward(reduced, self._wrappers, leader, self._overlaps)
+        with _scaled(roots, self._scale), averaging if reduced else contextlib.nullcontext():
             if self.island.is_leader:
                 self.leading.backward(run_backward, roots, loss)
             else:
@@ -153,14 +150,7 @@ class IslandTraining(TrainingEvents):
         self._are_gradients_averaged = has_changed and reduced is self._trained()
 
     def _gradient_states(self, named: dict[str, torch.Tensor]) -> GradientStates:
-        states = GradientStates.of(named.values())
-        if not self.replica.is_sharded:
-            return states
-        # FSDP accumulates into a gradient's shard, which leaves the version of the DTensor as it is.
-        with torch.no_grad():
-            return states._replace(
-                versions=[0 if g is None else version_of(local_part(g)) for g in states.gradients]
-            )
+        return (sharded_states if self.replica.is_sharded else GradientStates.of)(named.values())
 
     def _trained(self) -> dict[str, torch.Tensor]:
         """Returns the trained parameters, in the same object for as long as they stay the same."""

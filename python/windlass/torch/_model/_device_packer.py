@@ -1,6 +1,7 @@
 """Computes the update of a PyTorch model on its device. Its loops are the twins of `look_ahead.rs`."""
 
-from collections.abc import Iterable, Iterator, Mapping
+import itertools
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -124,16 +125,27 @@ class TorchDevicePacker(TorchPacker, DevicePacker):
     def continue_ahead(self) -> None:
         self._continues_ahead = True
 
-    def differs(self, base: Flat) -> bool:
-        self._base = self._base or self._uploaded(base)
-        pairs = zip(self._contents(self._tensors()), self._base, strict=True)
-        return any(_transfer.download([(_buckets.flat_of(group) != old).any() for (group, _), old in pairs]))
+    def hold_base(self, base: Flat) -> None:
+        if not self._base:
+            self._base = self._uploaded(base)
+            self._uploads = _transfer.QueuedWork(self._base)
+
+    def edited(self, base: Flat) -> str | None:
+        self.hold_base(base)
+        buckets = list(zip(self._contents(self._tensors()), self._base, strict=True))
+        differ = _transfer.download([(_buckets.flat_of(group) != old).any() for (group, _), old in buckets])
+        for (group, place), old in itertools.compress(buckets, differ):
+            return self._name_at(place.start + int((_buckets.flat_of(group) != old).byte().argmax()))
+        return None
+
+    def begin_encoding(self, update: Flat) -> tuple[list[Tensor], Callable[[int, Tensor], Tensor]]:
+        return self._encoded.begin_encoding(update)
 
     def read_gradients(self, update: Flat) -> bool:
         are_finite: list[Tensor] = []
 
         def gradients() -> Iterator[Tensor]:
-            for flat, _ in self._gradients(self._tensors()):
+            for flat in self._gradients():
                 are_finite.append(flat.isfinite().all())
                 yield flat
 
@@ -141,7 +153,7 @@ class TorchDevicePacker(TorchPacker, DevicePacker):
 
     @torch.inference_mode(False)
     def subtract(self, update: Flat, base: Flat, correction: Correction) -> float:
-        self._base = self._base or self._uploaded(base)
+        self.hold_base(base)
         look_ahead, steps, momentum = correction
         planned = look_ahead.plan(steps, momentum)
         if planned[2] is None:
@@ -182,7 +194,7 @@ class TorchDevicePacker(TorchPacker, DevicePacker):
 
     def _download_with(self, update: Flat, flats: Iterator[Tensor], results: list[Tensor]) -> list[Tensor]:
         """Encodes each bucket for the next push. Returns the small results that those add to the list."""
-        filling = _transfer.Filling(self._encoded.encode(update, flats))
+        filling = self._start_download(update, flats)
         copies = _transfer.download(results)
         # The results have followed the buckets, so those have arrived.
         filling.wait_unless_done()

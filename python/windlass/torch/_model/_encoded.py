@@ -1,6 +1,6 @@
 """Holds the pushes and pulls of buckets of parameters in the form in which they are sent."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -73,20 +73,23 @@ class EncodedBuckets:
         pushes, pulls = map(set, zip(*client.parameter_codecs(), strict=True))
         return 2 * bool(pushes & {"int8", "int4"}) + ("int4" in pulls)
 
-    def encode(self, update: Flat, flats: Iterable[Tensor]) -> Iterator[tuple[Tensor, Tensor]]:
-        """Yields the memory on the host for each bucket of a push, and what has to be copied there."""
+    def begin_encoding(self, update: Flat) -> tuple[list[Tensor], Callable[[int, Tensor], Tensor]]:
+        """Like `TorchPacker.begin_encoding`."""
         has_residual = any(bucket.push and bucket.push.coding.has_residual for bucket in self._buckets)
         carried = self._client.push_residual(self._variables) if has_residual and self._variables else None
-        self._residual = OnDevice({}) if has_residual else None
+        self._residual = new = OnDevice({}) if has_residual else None
         self._memory.after_exchange()
-        for flat, (place, device, push, _, _) in zip(flats, self._buckets, strict=True):
+
+        def encode(index: int, flat: Tensor) -> Tensor:
+            place, device, push, _, _ = self._buckets[index]
             if push is None:
-                yield torch.from_numpy(update[place]), flat.float()
-                continue
+                return flat.float()
             encoded, residual = push.coding.encode(flat, part_of(carried, place, device))
-            if self._residual is not None and residual is not None:
-                self._residual.flats[place.start] = residual
-            yield push.host, encoded
+            if new is not None and residual is not None:
+                new.flats[place.start] = residual
+            return encoded
+
+        return [b.push.host if b.push else torch.from_numpy(update[b.place]) for b in self._buckets], encode
 
     def begin_exchange(self, values: Flat) -> tuple[DeviceVariables, Any] | None:
         """Like `DevicePacker.begin_exchange`."""

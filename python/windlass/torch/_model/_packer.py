@@ -2,14 +2,13 @@
 
 import operator
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from ..._errors import note
 from ..._state import _tree
 from ..._state._layout import Flat, FlatLayout
 from ..._state._measures import is_finite
@@ -17,14 +16,12 @@ from ..._state._memory import HostMemory
 from ..._state._packer import Packer, resized
 from ..._windlass import Client
 from .. import _buckets, _transfer
-from .._codecs import TEMPORARIES
+from .._codecs import has_room
 
 if TYPE_CHECKING:
     from ._replica import TorchReplica
 
-# A script may need more memory later, such as for a longer batch, so this fraction of what is free stays so.
-_SPARED_FRACTION = 0.5
-_is_cpu, _gradient_of = operator.attrgetter("is_cpu"), operator.attrgetter("grad")
+_is_cpu = operator.attrgetter("is_cpu")
 
 
 class TorchPacker(Packer):
@@ -117,26 +114,33 @@ class TorchPacker(Packer):
         for group, place in self._contents(tensors):
             _transfer.upload_flat(group, torch.from_numpy(flat[place]))
 
-    def differs(self, base: Flat) -> bool:
+    def edited(self, base: Flat) -> str | None:
         tensors = self._tensors() if self.indices else []
-        if not all(map(_is_cpu, tensors)):
-            return super().differs(base)
-        pairs = ((_buckets.flat_of(group), base[place]) for group, place in self._contents(tensors))
-        return not all(np.array_equal(flat.float().numpy(), expected) for flat, expected in pairs)
+        if all(map(_is_cpu, tensors)):
+            pairs = ((_buckets.flat_of(group), base[place]) for group, place in self._contents(tensors))
+            if all(np.array_equal(flat.float().numpy(), expected) for flat, expected in pairs):
+                return None
+        return super().edited(base)
 
-    def _gradients(self, tensors: list[Tensor]) -> Iterator[tuple[Tensor, slice]]:
-        """Yields the flat gradient of each bucket."""
-        for bucket, place in self._buckets:
-            gradients: list[Any] = list(map(_gradient_of, tensors[bucket]))
-            if type(None) in map(type, gradients):
-                pairs = zip(tensors[bucket], gradients, strict=True)
-                gradients = [torch.zeros_like(tensor) if own is None else own for tensor, own in pairs]
-            flat = _buckets.flat_of(gradients)
-            yield torch.view_as_real(flat.resolve_conj()).view(-1) if flat.is_complex() else flat, place
+    def buckets(self) -> tuple[list[Tensor], list[slice]]:
+        """Returns the tensors, and which of them each bucket has."""
+        tensors = self._tensors()
+        return tensors, [bucket for bucket, _ in self._buckets]
+
+    def begin_encoding(self, update: Flat) -> tuple[list[Tensor], Callable[[int, Tensor], Tensor]]:
+        """Returns where each bucket of the next push belongs, and what turns a flat bucket into that."""
+        return [torch.from_numpy(update[place]) for _, place in self._buckets], lambda _, flat: flat.float()
+
+    def _gradients(self) -> Iterator[Tensor]:
+        tensors, buckets = self.buckets()
+        return (_buckets.real_flat_of(_buckets.gradients_of(tensors[bucket])) for bucket in buckets)
+
+    def _start_download(self, update: Flat, flats: Iterator[Tensor]) -> _transfer.Filling:
+        targets, encode = self.begin_encoding(update)
+        return _transfer.Filling((targets[index], encode(index, flat)) for index, flat in enumerate(flats))
 
     def read_gradients(self, update: Flat) -> bool:
-        pairs = ((torch.from_numpy(update[p]), flat.float()) for flat, p in self._gradients(self._tensors()))
-        _transfer.Filling(pairs).wait()
+        self._start_download(update, self._gradients()).wait()
         return all(is_finite(update[span]) for span in self.spans)
 
     def allocate(self, client: Client) -> HostMemory:
@@ -153,16 +157,3 @@ class TorchPacker(Packer):
         if sizes and all(has_room(device, own, copies, workers) for device, own in sizes.items()):
             return TorchDevicePacker(self._replica, self._layout, self.indices, client)
         return self
-
-
-def has_room(device: torch.device, sizes: list[int], copies: int, workers: int) -> bool:
-    """Whether each of these workers can keep this many copies of buckets of these sizes on a device."""
-    if (free := _transfer.free_bytes(device)) is None:
-        return False
-    needed = copies * sum(sizes) + TEMPORARIES * max(sizes)
-    if is_full := workers * needed > (1 - _SPARED_FRACTION) * free:
-        note(
-            f"the CPU computes this worker's updates, which is slower, because {device} cannot spare "
-            f"another {needed / 1e6:,.0f} MB"
-        )
-    return not is_full

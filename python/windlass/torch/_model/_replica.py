@@ -22,7 +22,7 @@ from ..._state._packer import Packer
 from ..._state._replica import HostBytes, Kind, Named, Replica
 from ..._state._tables import Tables
 from ..._state._variables import large_frozen
-from .. import _registry, _weight_copies
+from .. import _buckets, _registry, _weight_copies
 from .._compat import COMPILED_PREFIX, mark_stepped
 from .._tables._table_module import TableModule, by_proxy, saving_rows
 from .._transfer import download, upload
@@ -91,6 +91,8 @@ class TorchReplica(Replica):
         self.proxy_owners = [sharing[0] for sharing in by_proxy(self.table_modules.values())]
         self.tables = Tables({name: module.table for name, module in self.table_modules.items()})
         self.state = TrainingState(self, optimizers, schedulers)
+        # The traits, the buckets and the lengths of the tensors of the last `_flat_buckets`.
+        self._bucketed: tuple[list[Any], list[slice], list[int]] = [], [], []
         # How often `write` has been called.
         self.writes = 0
         # Some parameters, each with a copy of its first elements.
@@ -207,12 +209,12 @@ class TorchReplica(Replica):
     def suspects(self, names: list[str]) -> Callable[[], Collection[str]]:
         return Suspects(names, self.tensors_named)
 
-    def trained_among(self, names: Collection[str]) -> list[str]:
+    def trained_names(self) -> list[str]:
         parameters = self.parameters()
         trained = itertools.compress(
             parameters, map(operator.attrgetter("requires_grad"), parameters.values())
         )
-        return list(filter(names.__contains__, trained))
+        return list(itertools.filterfalse(set(self.local).__contains__, trained))
 
     def has_weight_copies(self) -> bool:
         return _weight_copies.exist()
@@ -240,12 +242,16 @@ class TorchReplica(Replica):
     def checksums(self, names: Collection[str]) -> dict[str, str]:
         return {name: _tree.digest([sums]) for name, sums in self._measure(names, _measures.checksum).items()}
 
-    def summaries(self, names: Collection[str]) -> dict[str, NDArray[np.float64]]:
-        if self.is_on_host:
-            return super().summaries(names)
-        sizes = {name: tensor.numel() * (1 + tensor.is_complex()) for name, tensor in self._tensors().items()}
-        measured = self._measure(names, _measures.sum_and_norm)
-        return {name: np.array([*pair, sizes[name]], np.float64) for name, pair in measured.items()}
+    def summaries(self, names: Collection[str]) -> NDArray[np.float64]:
+        return _measures.summaries(self._flat_buckets(names))
+
+    def _flat_buckets(self, names: Collection[str]) -> Iterator[tuple[torch.Tensor, list[int]]]:
+        """Yields each bucket of these tensors on its device, with their lengths."""
+        tensors = self.tensors_named(names)
+        if (traits := _buckets.traits(tensors)) != self._bucketed[0]:
+            self._bucketed = traits, _buckets.buckets_of(tensors), _buckets.lengths_of(tensors)
+        _, buckets, lengths = self._bucketed
+        return ((_buckets.real_flat_of(tensors[bucket]), lengths[bucket]) for bucket in buckets)
 
     def non_finite(self, names: Collection[str]) -> list[str]:
         if self.is_on_host and not self.rounds_parameters:

@@ -48,8 +48,8 @@ class TrainingState:
 
     def optimizers(self) -> list[Optimizer]:
         """Returns the optimizers that update any of the model's parameters."""
-        own = {id(parameter) for parameter in self._replica.parameters().values()}
-        return [o for o in _registry.optimizers() if any(id(p) in own for p in _registry.parameters_of(o))]
+        own = set(map(id, self._replica.parameters().values()))
+        return [o for o in _registry.optimizers() if not own.isdisjoint(map(id, _registry.parameters_of(o)))]
 
     def steps_with_optimizer(self, scheduler: Any) -> bool:
         """Whether a scheduler steps after every optimizer step, rather than once per epoch."""

@@ -15,7 +15,8 @@ from ..._session import session
 from ..._state._table import Step
 from ..._strategies import Average
 from .. import _patches, _registry, _scaled_steps
-from .._steps import Closure, observe_optimizers
+from .._step_hooks import observe_optimizers
+from .._steps import Closure
 from ._row_gradients import RowGradients
 from ._row_optim import Group, choose_hint, modules_of, row_optimizer
 from ._table_module import TableModule, by_proxy, live

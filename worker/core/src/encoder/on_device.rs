@@ -64,6 +64,16 @@ impl Encoder {
         self.encode_others(gradient, (client, step), is_encoded, omits_zeros)
     }
 
+    /// Like [`begin_slices`](Self::begin_slices), for a push in which the device encodes the slices of its variables.
+    pub fn begin_slices_beside_device(&mut self, push: DevicePush, client: ClientId, step: Step) {
+        self.begin_push_on(Some(push), client, step);
+        self.prepare(None, client, step);
+        if self.codec.is_biased() {
+            // A shard's part is in flight even if the device encodes all of it.
+            self.in_flight_payloads.iter_mut().for_each(|payloads| payloads.push((0..0, Payload::default())));
+        }
+    }
+
     /// Adds what the device has sent to a shard back to the pending residual, which moves to the host for that.
     pub(super) fn return_device_slices(&mut self, shard: usize) {
         let Some(push) = &mut self.pending_on_device else { return };

@@ -121,6 +121,36 @@ fn compression_error_is_added_to_next_gradient() {
 }
 
 #[test]
+fn slices_that_a_device_has_streamed_return_to_the_residual_once() {
+    #[derive(Debug)]
+    struct Ones;
+    impl crate::device::DeviceFloats for Ones {
+        fn download(&self, flat: &mut [f32]) {
+            flat.fill(1.0);
+        }
+    }
+    let (mut encoder, placement, codec) = encoder("int8", 2);
+    let (pushed, mut sent, mut variables) = (gradient(0), vec![0.0; 8010], Vec::new());
+    for range in layout().ranges() {
+        let mut bytes = Vec::new();
+        codec.encode_alone(&pushed[range.clone()], &mut bytes);
+        variables.push(Some(codec.split_planes(&bytes, range.len()).map(bytes::Bytes::copy_from_slice)));
+        codec.decode(&bytes, &mut sent[range]).unwrap();
+    }
+    let push = DevicePush { variables: variables.into(), residual: Some(Arc::new(Ones)) };
+    encoder.begin_slices_beside_device(push.clone(), CLIENT, Step(0));
+    encoder.apply_feedback(ResidualFeedback::Unused { shard: 1 });
+    encoder.apply_feedback(ResidualFeedback::Unused { shard: 1 });
+    encoder.apply_feedback(ResidualFeedback::Committed);
+    let mut expected = vec![1.0; 8010];
+    for slice in SliceMap::new(&layout(), &placement).shard_slices(1) {
+        slice.flat.clone().for_each(|i| expected[i] += sent[i]);
+    }
+    let carried = encoder.carried_residual(&push.variables, CLIENT, Step(1));
+    assert!(matches!(carried, crate::device::CarriedResidual::OnHost(found) if found == expected));
+}
+
+#[test]
 fn residual_is_per_client_and_lineage() {
     let (mut encoder, ..) = encoder("sign", 2);
     let push = |encoder: &mut Encoder, client, feedback| {
