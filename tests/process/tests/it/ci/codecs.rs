@@ -150,13 +150,15 @@ fn as_many_bytes_go_as_the_codec_says() {
 
 /// A batch has no ink at a third of the pixels, whose weights then have no gradient and do not change. Of
 /// several workers each would pull what others have changed, and how much that is depends on who is how fast.
+/// A busy machine would make the worker stream its pushes, whose replies are always whole.
 #[test]
 fn what_is_0_or_has_not_changed_does_not_travel() {
     let folder = tempfile::tempdir().unwrap();
     for codec in ["f32", "bf16"] {
         let run = folder.path().join(codec);
-        let flags =
-            format!("--mode async --workers 1 --epochs 0.1 --push-codec {codec} --pull-codec {codec}");
+        let flags = format!(
+            "--mode async --workers 1 --epochs 0.1 --no-overlap --push-codec {codec} --pull-codec {codec}"
+        );
         train(&run, &flags).end(WITHIN).well();
         let summary = summary(&run);
         let share = |way: &str| {
