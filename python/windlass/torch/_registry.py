@@ -62,6 +62,11 @@ def live(kind: type[T]) -> list[T]:
     return list(_objects[kind].values())
 
 
+def existing(kind: type[T]) -> list[T]:
+    """Like `live`, also before `install`, when it takes a search of the heap."""
+    return live(kind) if _patches.CREATION[0].is_installed else scan(kind)
+
+
 def optimizers() -> list[torch.optim.Optimizer]:
     """Returns the optimizers whose construction has succeeded."""
     return [optimizer for optimizer in live(torch.optim.Optimizer) if "param_groups" in vars(optimizer)]

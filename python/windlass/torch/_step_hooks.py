@@ -21,7 +21,7 @@ def observe_optimizers(
     _observers.append((before, after))
     if not _patches.OPTIMIZER_READY.is_installed:
         _patches.OPTIMIZER_READY.install(_on_ready)
-        for optimizer in _registry.scan(Optimizer):
+        for optimizer in _registry.existing(Optimizer):
             _hook(optimizer)
 
 

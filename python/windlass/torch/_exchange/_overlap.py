@@ -60,9 +60,9 @@ class Overlap:
         again = map(
             operator.and_, step.before.changes(earlier), earlier.changes(GradientStates.of(step.parameters))
         )
-        if (name := next(itertools.compress(step.names, again), None)) is not None:
+        if names := list(itertools.compress(step.names, again)):
             return self._reject(
-                f"{name} received a second gradient before optimizer.step(), as in accumulation"
+                f"{names[-1]} received a second gradient before optimizer.step(), as in accumulation"
             )
         self._on_bucket()
         if self.is_first_step:
