@@ -68,7 +68,12 @@ def _two_processes(script: str) -> str:
     return f"RANK=1 python $WAYS/{script} own & RANK=0 python $WAYS/{script} own; wait $!"
 
 
-SIZES = {"small": Size(96, 8, 600, 15), "large": Size(768, 24, 25, 6)}
+SIZES = {
+    "small": Size(96, 8, 600, 15),
+    "large": Size(768, 24, 25, 6),
+    "25M": Size(1000, 25, 25, 6),
+    "124M": Size(1000, 124, 12, 3),
+}
 DDP, SIMULATOR = _torchrun("with_loop.py ddp"), "python $WAYS/with_flower.py"
 # Describing the model and inviting the sites count toward the time to the first step.
 STUDY = """
@@ -122,7 +127,9 @@ def main() -> None:
     """Prints a Markdown table with a row for each way and size."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("ways", nargs="*", metavar="WAY", help=f"any of {', '.join(WAYS)} (default: all)")
-    parser.add_argument("--sizes", default=",".join(SIZES), help="the sizes to run (default: small,large)")
+    parser.add_argument(
+        "--sizes", default="small,large", help=f"any of {', '.join(SIZES)} (default: small,large)"
+    )
     parser.add_argument("--repeats", type=int, default=3, help="runs of each system (default: 3)")
     arguments = parser.parse_args()
     if unknown := set(arguments.ways) - set(WAYS) or set(arguments.sizes.split(",")) - set(SIZES):
