@@ -2,9 +2,10 @@
 
 pytest          # the quick tier
 pytest --ci     # also the tests marked `ci`
-pytest --all    # also the tests marked `slow`, and every script in a fresh interpreter
+pytest --all    # also the tests marked `slow`, the cases beyond `first`, and every script in a fresh interpreter
 """
 
+import collections
 import shutil
 
 import pytest
@@ -24,6 +25,16 @@ def pytest_configure(config):
         raise pytest.UsageError("`windlass` is not on PATH\nhint: install the package with `pip install .`")
 
 
+def mark_later_cases(items):
+    """Makes the cases of a test slow that follow as many as its marker `first` allows."""
+    counts = collections.Counter()
+    for item in items:
+        if (first := item.get_closest_marker("first")) and not item.get_closest_marker("slow"):
+            counts[item.function] += 1
+            if counts[item.function] > first.args[0]:
+                item.add_marker(pytest.mark.slow)
+
+
 # The markers must be complete before pytest applies `-m`.
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config, items):
@@ -31,6 +42,7 @@ def pytest_collection_modifyitems(config, items):
         required = {name for mark in item.iter_markers("skipif") for name in mark.kwargs.get("modules", ())}
         if required - QUICK_LIBRARIES:
             item.add_marker(pytest.mark.ci)
+    mark_later_cases(items)
     omitted = [] if config.getoption("--all") else ["slow"] if config.getoption("--ci") else ["ci", "slow"]
 
     def is_omitted(item):

@@ -44,7 +44,7 @@ python_tests() {
 # not work with pip's builds of PyTorch.
 with_newest() {
     local tests=(tests/python/test_{torch,torch_contract,steps,overlap,unchanged,ddp_modes,rank_loaders,embedding}.py)
-    tests+=(tests/python/test_{scripts,seeding,streams,split_draws,loader_processes,saved_state,optimizers}.py)
+    tests+=(tests/python/test_{split_draws,loader_processes,saved_state}.py)
     if "$all"; then tests=(tests/python); fi
     install_wheel newest
     run_pytest newest -m "not gpu" "${tests[@]}" tests/package/test_wheel.py

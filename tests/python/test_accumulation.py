@@ -64,6 +64,7 @@ def train(workspace, source, flags, arguments):
     assert (workspace.path / "killed-0").exists()
 
 
+@slow
 @requires("torch")
 @pytest.mark.parametrize(
     "arguments",

@@ -44,6 +44,7 @@ class Nodes:
         return self.workspace.start("env", "-C", f"node{rank}", *command, env={"WINDLASS_RANK": str(rank)})
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize(
     ("files", "command", "warning"),
     [

@@ -79,6 +79,7 @@ def weight(workspace):
     return workspace.model("run")["weight"].item()
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize(
     ("form", "flags"),
     [("plain", "--mode async"), ("ddp", "--mode ssp --staleness 9"), ("plain", "--mode async --in-flight 2")],

@@ -24,7 +24,7 @@ run.finish()
 """
 
 
-@pytest.mark.parametrize("momentum", ["0", pytest.param("0.8", marks=pytest.mark.ci)])
+@pytest.mark.parametrize("momentum", ["0", pytest.param("0.8", marks=pytest.mark.slow)])
 def test_async_ends_as_close_to_the_minimum_as_fedavg(workspace, momentum):
     errors = {}
     for mode in ("fedavg", "async"):
@@ -34,6 +34,7 @@ def test_async_ends_as_close_to_the_minimum_as_fedavg(workspace, momentum):
     assert errors["async"] < 2 * errors["fedavg"] < 0.01
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize(
     ("flags", "expected"),
     [

@@ -71,6 +71,7 @@ def test_a_script_that_cannot_overlap_is_told_the_alternative(workspace, source,
     assert "--resume run --overlap" not in done.stderr
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize("omitted", ["", pytest.param("windlass.torch.finish(model)", marks=pytest.mark.ci)])
 def test_two_gradients_in_flight_are_sgd_with_a_delay_of_one_step(workspace, omitted):
     done = workspace.train(script("gradients", CLIP).replace(omitted, ""), f"{ONE_WORKER} --in-flight 2")
@@ -80,6 +81,7 @@ def test_two_gradients_in_flight_are_sgd_with_a_delay_of_one_step(workspace, omi
     assert_matches_one_process(workspace, script(before_step=CLIP), "delayed")
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize("flags", ["", pytest.param("--sync-every 2", marks=pytest.mark.ci)])
 def test_updates_in_flight_discount_no_step_and_no_final_edit(workspace, flags):
     source = script("updates", CLIP, after_training="model[0].weight.data[0] = 7")
@@ -104,6 +106,7 @@ run.finish()
 """
 
 
+@pytest.mark.first(1)
 @pytest.mark.ci
 @pytest.mark.parametrize(
     ("options", "step"), [("optimizer='sgd'", "run.push([-own], 1, lr=1)"), ("", "run.share([w + own], 1)")]
@@ -120,7 +123,7 @@ def test_pushes_in_flight_respect_the_bound_and_count_once_across_a_restart(work
     [
         ("gradients", "", True, False),
         pytest.param("gradients", CLIP.replace("0.1", "1e9"), False, False, marks=pytest.mark.slow),
-        ("gradients", f"if step == 5: {CLIP}", False, True),
+        pytest.param("gradients", f"if step == 5: {CLIP}", False, True, marks=pytest.mark.slow),
         pytest.param("auto", "", False, False, marks=pytest.mark.slow),
     ],
     ids=["plain", "clipping", "late-clipping", "own-optimizer"],

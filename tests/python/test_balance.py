@@ -106,6 +106,7 @@ def test_a_restarted_worker_keeps_its_batches(workspace, processes):
     assert_complete(trial)
 
 
+@slow
 def test_a_resumed_run_neither_repeats_nor_skips_a_batch(workspace):
     trial = trial_of(workspace, processes=1)
     trial.terminate(FLAGS, step=105, rank=0)
@@ -134,6 +135,7 @@ def test_a_stored_length_is_rejected_if_it_would_lose_a_step(workspace):
     assert "a length that it has stored" in failure_of(workspace, "--mode async", source, accumulated=5)
 
 
+@pytest.mark.first(2)
 @pytest.mark.parametrize(
     ("flags", "source", "message"),
     [
@@ -148,7 +150,12 @@ def test_a_stored_length_is_rejected_if_it_would_lose_a_step(workspace):
         ),
         ("--mode async", SCRIPT.replace(LOOP, COUNTING_LOOP), "cannot move"),
         pytest.param("--mode async", DDP.replace(LOOP, COUNTING_LOOP), "cannot move", marks=slow),
-        ("--mode async", SCRIPT.replace(LOOP, f"{LOOP}\n        if batch == 8: break"), "within an epoch"),
+        pytest.param(
+            "--mode async",
+            SCRIPT.replace(LOOP, f"{LOOP}\n        if batch == 8: break"),
+            "within an epoch",
+            marks=slow,
+        ),
         ("--mode async", DDP.replace("scheduler.step()", "torch.distributed.barrier()"), "between its steps"),
     ],
     ids=[

@@ -431,6 +431,7 @@ def test_a_site_keeps_the_buffers_and_frozen_parameters_of_its_study(study, work
     assert_only_weight_is_trained(workspace.model("study"))
 
 
+@pytest.mark.slow
 def test_a_study_counts_nan_as_zero_and_adds_up_its_runs(study, workspace):
     def train(server):
         finish(study.site(0), study.site(1, "--scale 1e4"), study.site(2, "--scale nan"), server)
@@ -465,6 +466,7 @@ def test_flower_apps(workspace, strategy, message):
     assert message in result.stderr if message else shown(8) in result.stdout, run.output
 
 
+@pytest.mark.slow
 @requires("flwr")
 def test_a_flower_app_can_neither_have_integers_nor_edit_the_model(workspace):
     edit = 'arrays["w"] = Array(arrays["w"].numpy() + server_round)'

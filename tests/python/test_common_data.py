@@ -32,6 +32,7 @@ def train(batches, optimizer=optimizer):
 LEAK, ORDER = "train on examples that the other holds out", "in another order"
 
 
+@pytest.mark.first(2)
 @pytest.mark.parametrize(
     ("body", "flags", "error"),
     [
@@ -55,6 +56,7 @@ def test_examples_that_repeat_or_go_missing_fail_the_run(workspace, body, flags,
     assert error in errors and "hint: " in errors and not (workspace.path / "run/model.safetensors").exists()
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize(
     ("body", "warning"),
     [
@@ -106,6 +108,7 @@ for rows in x[rank::2].split(10):
 """
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize(
     ("body", "workers"),
     [(ADVERSARIAL, 2), (OPEN_VALIDATION, 2), ("model.eval()\ntrain(DataLoader(x, 4))", 1)],

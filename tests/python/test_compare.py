@@ -88,6 +88,7 @@ def test_tuned_modes_and_baselines_share_the_budget_and_the_test_set(workspace):
     assert "feature_noise = 0.5" in plan.read_text()
 
 
+@pytest.mark.slow
 def test_a_federated_script_has_the_same_budget_in_every_mode(workspace):
     script = workspace.write(FEDERATED)
     workspace.run(
@@ -169,6 +170,7 @@ def test_uploads_for_evaluations_are_not_training_traffic(workspace):
         assert gradients <= totals["wire_bytes_up"] < 1.3 * gradients
 
 
+@pytest.mark.slow
 def test_a_comparison_in_which_every_run_fails_is_an_error(workspace):
     script = workspace.write(FEDERATED.replace("return [", "return [1 / 0 + "))
     # With `--set`, the first failure does not stop the comparison.

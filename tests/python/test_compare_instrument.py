@@ -50,7 +50,7 @@ def test_a_built_in_model_ties_with_itself_and_its_clock_starts_after_loading(wo
     [
         pytest.param("join", marks=pytest.mark.slow),
         "plain",
-        "ddp",
+        pytest.param("ddp", marks=pytest.mark.slow),
         pytest.param("ddp-slices", marks=pytest.mark.slow),
     ],
 )

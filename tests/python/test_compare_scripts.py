@@ -81,6 +81,7 @@ def test_every_figure_is_a_file_and_the_report_names_its_origin(workspace):
     assert [file.name for file in figures.glob("accuracy*")] == ["accuracy-copy.svg"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("flags", "path"), [("", "{run}/w.npy"), pytest.param("--collect w.npy", "w.npy", marks=pytest.mark.slow)]
 )
@@ -93,6 +94,7 @@ def test_the_order_of_the_modes_does_not_change_their_models(workspace, flags, p
             assert len({(workspace.path / f"{out}/runs/{mode}-1/{file}").read_bytes() for out in "ab"}) == 1
 
 
+@pytest.mark.slow
 def test_a_run_that_continues_from_another_stops_the_comparison_until_its_file_is_collected(workspace):
     assert (
         "has used w.npy of an earlier run"
@@ -154,6 +156,7 @@ def test_a_finished_comparison_is_repeated_with_the_new_data(workspace):
     assert len(list(workspace.path.glob("out/runs/*/model.safetensors"))) == 2
 
 
+@pytest.mark.slow
 def test_a_second_comparison_is_locked_out_and_an_edit_stops_the_first(workspace):
     (workspace.path / "hold").touch()
     workspace.write("SCALE = 1", "settings.py")
@@ -193,6 +196,7 @@ def test_the_time_limit_covers_a_script_that_never_joins(workspace):
     assert "seed 1: timed out" in done.stderr and "did not join the run within" in done.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="needs prlimit")
 def test_output_that_cannot_be_stored_stops_the_comparison(workspace):
     # The script limits the size of its launcher's files, and then prints more than that.
@@ -216,6 +220,7 @@ def test_a_script_that_finds_its_work_done_gets_a_hint(workspace):
     assert "files of earlier runs (w.npy)" in done.stderr
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize("stop", ["terminate", "kill"])
 def test_the_file_of_an_interrupted_run_is_set_aside(workspace, stop):
     (workspace.path / "hold").touch()
@@ -231,6 +236,7 @@ def test_the_file_of_an_interrupted_run_is_set_aside(workspace, stop):
     assert runs(workspace)["sync"][0]["curve"][0]["loss"] > 0.4
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize("seed", ["0", "{seed}"])
 def test_only_real_seeds_have_an_interval(workspace, seed):
     done = compare(workspace, f"--modes sync --seeds 2 {PATTERN}", f"{{run}}/w.npy {seed}")

@@ -33,6 +33,7 @@ def test_the_validation_metric_chooses_and_the_answer_comes_first(workspace):
     assert done.stdout.startswith("Async ends with") and "Report: out/report.html" in done.stdout
 
 
+@pytest.mark.slow
 def test_tuning_on_the_reported_metric_is_disclosed(workspace):
     script = workspace.write(SCRIPT.replace("val_accuracy", "other"))
     compare(workspace, "--modes sync --lr auto --grid 0.0001,0.001,0.01", *script, "{lr}")
@@ -63,6 +64,7 @@ def test_later_searches_start_from_the_first_and_the_best_trials_are_the_reporte
         assert workspace.run(*command, *script, "{lr}").stderr.count("(cached)") == 12
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("flags", "lr"), [pytest.param("", 2, marks=pytest.mark.slow), ("--target 0.8", 3)])
 def test_a_target_makes_the_search_prefer_the_fastest_learning_rate(workspace, flags, lr):
     source = """

@@ -183,6 +183,7 @@ def recovered(dashboard):
     return dashboard.run(*resume, "--rounds", dashboard.summary("runs/recovered")["rounds"] + 3).stdout
 
 
+@pytest.mark.slow
 @linux_only
 @requires("tensorboard", "prometheus_client")
 def test_every_view_of_a_recovered_run_has_the_same_totals(dashboard, recovered):
@@ -280,6 +281,7 @@ def test_the_pages_tell_what_happened_also_behind_a_proxy(dashboard, recovered, 
         expect(page.locator(".tiles")).to_contain_text("done")
 
 
+@pytest.mark.slow
 @linux_only
 def test_a_straggler_is_identified_and_pushes_are_traced_to_the_standby(
     dashboard, page, expect, start_live_run

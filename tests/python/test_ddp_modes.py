@@ -326,6 +326,7 @@ def test_fedavg_warns_if_it_cannot_see_where_an_epoch_ends(workspace, loops, war
     assert warning in done.stderr if warning else "warning" not in done.stderr
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize(("steps", "expected"), [("2", 12), ("2 - index % 2", 9), ("1 + (index == 3)", None)])
 def test_a_round_includes_all_steps_on_its_last_batch(workspace, steps, expected):
     # A step adds 1 on rank 0, which has 12 examples, and 3 on rank 1, which has 4.

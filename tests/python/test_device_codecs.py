@@ -120,7 +120,7 @@ def test_only_encoded_bytes_cross_and_the_model_is_that_of_the_cpu(
 
 
 @gpus.emulated_only
-@pytest.mark.parametrize("mode", ["", ROUNDS])
+@pytest.mark.parametrize("mode", ["", pytest.param(ROUNDS, marks=slow)])
 def test_a_checkpoint_has_the_residuals_that_are_on_the_gpu(workspace, mode):
     flags = f"{mode} --push-codec int4 --checkpoint-every 2steps --restarts 2"
     expected = train(workspace, flags, "cpu", "float32", KILLED_AT="9")

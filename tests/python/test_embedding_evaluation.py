@@ -69,6 +69,7 @@ def test_each_evaluation_sees_the_rows_of_its_snapshot(workspace, mode):
     assert checked_evaluations(workspace, 2 if mode == "sync" else 1) == [0, 10, 20, 30, 36]
 
 
+@pytest.mark.slow
 def test_an_evaluation_completes_although_its_snapshot_is_evicted(workspace):
     trial_of(workspace, 300).run("--workers 1 --servers 1 --mode async --evaluate-every 1")
     first, second, *_, last = checked_evaluations(workspace, 1)

@@ -156,6 +156,7 @@ def test_a_killed_server_changes_nothing_and_the_export_has_the_live_rows(worksp
     assert 0 < rows["item"] < rows["wide"] and 30 < rows["tags"] <= 40
 
 
+@pytest.mark.slow
 def test_a_run_resumes_on_another_number_of_servers(workspace, undisturbed):
     trial = trial_of(workspace)
     trial.terminate("--workers 2 --servers 2", step=18)
@@ -261,6 +262,7 @@ def test_a_table_that_a_restarted_script_does_not_load_starts_from_the_initial_m
     assert [exported[f"{n}.weight"].item() for n in (0, 1)] == [30, 130]
 
 
+@pytest.mark.slow
 def test_a_row_that_has_overflowed_is_not_checkpointed(workspace):
     source = """
         import itertools, torch, windlass, windlass.torch

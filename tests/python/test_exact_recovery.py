@@ -186,6 +186,7 @@ for epoch in windlass.epochs(5):
 COUNTING = SUMMING.replace("(5)", "(5, state=[record])").replace("total += 1", "record['best'] += 1")
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize("mode", ["sync", pytest.param("async", marks=pytest.mark.slow), "fedavg"])
 def test_a_script_whose_variables_are_saved_continues(workspace, mode):
     start(workspace, killing_itself(LISTED), mode).finish()
@@ -193,11 +194,12 @@ def test_a_script_whose_variables_are_saved_continues(workspace, mode):
     assert_undisturbed(workspace, mode)
 
 
+@pytest.mark.first(2)
 @pytest.mark.parametrize(
     ("loop", "mode", "reason"),
     [
         ("for epoch in range(5): train(epoch)", "async", "does not loop over windlass.epochs()"),
-        (UNLISTED, "sync", "changes `record`"),
+        pytest.param(UNLISTED, "sync", "changes `record`", marks=pytest.mark.slow),
         pytest.param(UNLISTED, "fedavg", "changes `record`", marks=pytest.mark.slow),
         pytest.param(
             f"best = torch.tensor(9.0)\n{LISTED}; best = best - 1",
@@ -230,6 +232,7 @@ for epoch in windlass.epochs(5):
 """
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize(
     ("batches", "code"), [("enumerate(progress(loader))", 5), ("progress(enumerate(loader))", 0)]
 )

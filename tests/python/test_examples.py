@@ -35,10 +35,11 @@ def readme_command(name):
 
 
 def documented_commands():
-    """Every command in a docstring. CI runs those in the README, and one without the launcher."""
+    """Every command in a docstring. CI runs the quicker ones in the README, and one without the launcher."""
     for name, (_, libraries) in EXAMPLES.items():
         for index, command in enumerate(commands(name)):
             is_main = (name, index) == ("pytorch", 0) or command == readme_command(name) or not libraries
+            is_main &= name not in ("diloco", "dlrm", "jax", "keras")
             marks = [requires(*libraries), pytest.mark.ci if is_main else pytest.mark.slow]
             yield pytest.param(command, marks=marks, id=f"{name}-{index}")
 
@@ -101,7 +102,7 @@ def test_other_modes(workspace, name, mode):
     assert final_accuracy(done) > MIN_ACCURACY
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @requires("transformers", "peft")
 def test_federated_lora_saves_an_adapter_that_knows_the_facts_of_both_workers(workspace):
     import peft

@@ -29,6 +29,7 @@ def write(path, start, separator=",", rows=ROWS):
     path.write_text(start + "".join(separator.join(map(str, row)) + "\n" for row in rows))
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize("flags", MODELS.values(), ids=MODELS)
 def test_every_layout_gives_the_same_model(workspace, flags):
     results = set()

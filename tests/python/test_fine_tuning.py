@@ -81,7 +81,7 @@ def measure_costs(workspace, flags, before_join="", after_join=""):
 @pytest.mark.parametrize(
     "flags",
     [
-        "--mode fedavg --push-codec topk:10% --pull-codec int4",
+        pytest.param("--mode fedavg --push-codec topk:10% --pull-codec int4", marks=pytest.mark.slow),
         "--mode sync --checkpoint-every 2steps",
         slow("--mode async"),
         slow("--mode fedavg --servers 2 --replicas 1"),
@@ -144,6 +144,7 @@ def assert_matches_plain_fedavg(workspace, run, tolerance=1e-6):
             np.testing.assert_allclose(found[name], expected, atol=tolerance, rtol=0, err_msg=name)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["failover", slow("none"), slow("worker"), slow("elastic"), slow("resume")])
 def test_workers_with_other_bases_unfreeze_and_edit_them_at_different_times(workspace, fault):
     trial, flags = Trial(workspace, workspace.write(CHANGES)), "--workers 2 --mode fedavg"

@@ -227,6 +227,7 @@ def test_fedavg_with_state_dropouts_and_histories(workspace):
         assert sorted(lines(workspace, log)) == sorted(lines(workspace, f"oracle/{log}"))
 
 
+@pytest.mark.first(1)
 @needs_flower
 @pytest.mark.parametrize(
     ("strategy", "flags"),
@@ -304,6 +305,7 @@ def wait_in_round_5(workspace, strategy, flags):
     return process
 
 
+@pytest.mark.slow
 @needs_flower
 @pytest.mark.parametrize(
     ("stop", "every"),
@@ -336,6 +338,7 @@ def test_a_resumed_run_reports_lost_client_state(workspace):
     assert "client state are lost" in start(workspace, "--resume run", rounds=6).finish().stderr
 
 
+@pytest.mark.slow
 @needs_flower
 @pytest.mark.parametrize("server", [slow(0), 1])
 def test_a_rollback_changes_nothing(workspace, server):
@@ -392,6 +395,7 @@ def test_without_the_launcher_any_strategy_runs(workspace):
     assert_matches_flower(workspace, **settings)
 
 
+@pytest.mark.slow
 @needs_flower
 @pytest.mark.parametrize("strategy", ["FedAvg()", slow("FedMedian()")])
 def test_a_client_with_nan_drops_out_and_retains_its_previous_state(workspace, strategy):
@@ -441,6 +445,7 @@ class Custom(Adaptive):
 CUSTOM = {"app": CUSTOM_APP, "strategy": "Custom()", "rounds": 6, "failures": "1:0 3:0 3:1 3:3"}
 
 
+@pytest.mark.slow
 @needs_flower
 @pytest.mark.parametrize(
     "place", ["aggregate 5", *map(slow, ["train 4 2", "train 4 3", "central 4", "central 6"])]
@@ -452,6 +457,7 @@ def test_a_custom_aggregation_matches_flower_despite_a_killed_worker(workspace, 
     assert lines(workspace, "aggregate.log") == lines(workspace, "oracle/aggregate.log")
 
 
+@pytest.mark.slow
 @needs_flower
 @pytest.mark.parametrize("resumes", [False, slow(True)])
 def test_a_custom_aggregation_matches_flower_after_a_rollback(workspace, resumes):

@@ -124,6 +124,7 @@ def main(grid, context):
 """
 
 
+@pytest.mark.slow
 def test_pushing_returns_before_a_client_of_worker_0_has_replied(workspace):
     start(workspace, "--workers 1", app=WAITING).finish()
     assert (workspace.path / "pushed").exists()
@@ -155,6 +156,7 @@ def test_a_legacy_strategy_matches_numpy(workspace, app, launcher, tolerance):
         np.testing.assert_allclose(np.load(workspace.path / f"round-{round_}.npy"), expected, rtol=tolerance)
 
 
+@pytest.mark.slow
 def test_only_the_servers_noise_differs_between_numbers_of_workers(workspace):
     draws = []
     for workers in 1, 2:
@@ -183,6 +185,7 @@ def test_flags_without_an_effect_are_rejected(workspace, flags):
     assert not list(workspace.path.glob("round-*")) and not list(workspace.path.glob("run/model.*"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("app", "message"),
     [

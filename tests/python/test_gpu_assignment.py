@@ -57,6 +57,7 @@ def opened(seen):
     return visible[int(seen["LOCAL_RANK"])]
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize(
     ("gpus", "expected", "local_ranks"), [("4", "444", "000"), ("4,5", "454", "011"), ("4,5,6", "456", "012")]
 )
@@ -67,6 +68,7 @@ def test_local_rank_is_the_ordinal_of_the_worker_s_gpu(workspace, gpus, expected
     assert [seen["LOCAL_RANK"] == seen["GROUP_RANK"] == "0" for seen in workers] == [True, False, False]
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize(
     ("env", "expected"),
     [
@@ -80,6 +82,7 @@ def test_no_worker_reserves_the_memory_of_a_shared_gpu(workspace, env, expected)
     assert {(seen.get(JAX), seen.get(TENSORFLOW)) for seen in train(workspace, 2, env)} == {expected}
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize(
     ("gpus", "request_", "is_rank"),
     [

@@ -31,7 +31,7 @@ IMPOSSIBLE = {"sparse_embeddings", "shuffle", "drop_last", "loader_processes", "
 IMPOSSIBLE |= {"a_batch_is_inspected_and_epochs_are_cut_short", "steps_cycle_through_the_loader"}
 
 
-@pytest.mark.parametrize("kind", ["cuda", gpus.OTHER])
+@pytest.mark.parametrize("kind", ["cuda", pytest.param(gpus.OTHER, marks=pytest.mark.slow)])
 def test_the_contract_holds(workspace, kind):
     # A forked loader cannot use a GPU.
     omitted = "belongs_to_the_epoch"

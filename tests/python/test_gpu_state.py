@@ -109,6 +109,7 @@ def test_a_run_resumes_on_another_device(workspace, first, second):
         np.testing.assert_allclose(found[name], expected[name], atol=1e-5, err_msg=name)
 
 
+@slow
 @pytest.mark.parametrize(
     ("first", "second", "mode"),
     [
@@ -125,6 +126,7 @@ def test_other_modes_resume_on_another_device(workspace, first, second, mode):
     assert losses[:4] == before[:4] and losses[-len(after) :] == after
 
 
+@slow
 @pytest.mark.parametrize("device", ["cuda:1", pytest.param("emu:1", marks=slow)])
 def test_the_generators_of_all_devices_resume(workspace, device):
     trial = resume_elsewhere(workspace, device, device, "sync", "noisy")
@@ -180,6 +182,7 @@ def run_two_workers(workspace, source, flags=""):
     return trial
 
 
+@slow
 def test_labels_and_indices_on_a_gpu_give_the_partition_of_the_cpu(workspace):
     source = """
 def partitions(device):

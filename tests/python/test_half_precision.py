@@ -64,8 +64,8 @@ def loss(workspace, run):
     "flags",
     [
         "--mode sync",
-        "--mode async --simulate --step-time const:1ms",
-        "--mode fedavg",
+        pytest.param("--mode async --simulate --step-time const:1ms", marks=pytest.mark.slow),
+        pytest.param("--mode fedavg", marks=pytest.mark.slow),
         *(
             pytest.param(f"--mode {mode}", marks=pytest.mark.slow)
             for mode in ("diloco --sync-every 2", "fedbuff")
@@ -84,6 +84,7 @@ def test_each_tensor_of_a_mixed_model_travels_in_its_own_type(workspace, flags):
         assert loss(workspace, "run") == pytest.approx(loss(workspace, "f32"), rel=0.01)
 
 
+@pytest.mark.slow
 @requires("torch")
 def test_an_unchanged_ddp_script_pushes_its_own_types_in_async(workspace):
     script = ranks.write(workspace, WRAPPED)
@@ -114,6 +115,7 @@ def test_the_final_model_reaches_the_workers_in_their_own_type(workspace):
     assert workspace.summary()["wire_bytes_down"] < 2 * 3.2 * 2 * 700_000
 
 
+@pytest.mark.slow
 @requires("torch")
 def test_a_second_node_joins_with_the_default_codec(workspace):
     finish(*workspace.join(JOINED))
@@ -141,6 +143,7 @@ def test_a_model_that_is_widened_after_joining_may_be_evaluated_but_not_trained(
     assert "evaluated 1" in done.stdout and "evaluated 2" not in done.stdout
 
 
+@pytest.mark.slow
 @requires("jax")
 def test_gradients_of_different_types_are_rejected_by_name(workspace):
     source = """

@@ -105,6 +105,7 @@ def test_fedavg_matches_numpy(workspace, libsvm, proximal):
     np.testing.assert_allclose(np.r_[model["bias"], model["features"][1:30, 0]], w, atol=1e-5)
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize(
     "mode",
     [
@@ -178,6 +179,7 @@ def test_each_file_has_its_own_decimal_separator_and_unknown_values_get_a_warnin
     assert "has grown" in windlass(workspace, "train --resume run --epochs 9", code=3).stderr
 
 
+@pytest.mark.slow
 def test_rare_ids_get_one_epoch_and_more_get_a_warning(workspace):
     rng = np.random.default_rng(0)
     user, slot = rng.integers(3000, size=12_000), rng.integers(9, size=12_000)
@@ -233,7 +235,7 @@ def test_fine_tuning_starts_from_the_same_predictions(workspace):
     assert after["evaluations"][0]["loss"] == before["test_loss"] > after["test_loss"]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_modes_are_compared_by_auc(workspace):
     (workspace.path / "clicks").mkdir()
     write_clicks(workspace.path / "clicks/part-0.csv", 6000)

@@ -68,6 +68,7 @@ def test_only_changed_code_is_copied_and_local_edits_survive(network):
     ]
 
 
+@pytest.mark.slow
 def test_hosts_follow_deleted_results_and_changes_that_keep_size_and_time(network):
     for start in 7, 8:
         script = SCRIPT.replace("7,", f"{start},").replace('"result.txt", "w"', '"result.txt", "x"')
@@ -80,6 +81,7 @@ def test_hosts_follow_deleted_results_and_changes_that_keep_size_and_time(networ
     assert (network.copy_on(0) / ".windlass-removed/runs%a/model.safetensors").exists()
 
 
+@pytest.mark.slow
 def test_hosts_never_use_their_version_of_what_was_replaced_here(network):
     network.laptop.write({"input.txt": "old"})
     network.start(f"train --run-dir out/runs/a {PYTHON}").finish()
@@ -125,12 +127,14 @@ def test_blocked_udp_is_named_with_the_ports_to_open(network):
     network.assert_nothing_is_left()
 
 
+@pytest.mark.slow
 def test_a_blocked_port_of_the_first_agent_is_named(network):
     network.vms[0].drop_udp("7190")
     assert "cannot reach vm0 on UDP port 7190" in network.start(f"train {MODEL}").finish(4).stderr
     network.assert_nothing_is_left()
 
 
+@pytest.mark.slow
 def test_hosts_with_floating_addresses_and_ssh_aliases(network):
     network.use_floating_addresses()
     aliases = "".join(f"Host {alias}\nHostName 10.80.0.1{n}\n" for n, alias in enumerate("abc"))
@@ -141,12 +145,14 @@ def test_hosts_with_floating_addresses_and_ssh_aliases(network):
     assert "b (10.80.0.11)" in done.stderr and "4 workers" in done.stdout
 
 
+@pytest.mark.slow
 def test_localhost_and_a_directory_that_is_already_there(network):
     network.vms[1].write({"project/train.py": SCRIPT + "# old"})
     done = network.start(f"train --remote-dir project {PYTHON}", hosts="--hosts localhost,vm1").finish()
     assert "the copy of train.py on worker 1 differs" in done.stderr and not network.copy_on(1).exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, pytest.param(signal.SIGKILL, marks=pytest.mark.slow)])
 def test_a_stopped_command_leaves_only_a_checkpoint_and_spares_another_launch(network, number):
     process, other = (start_slowly(network, f"train --name {name} --servers 3 {PYTHON}") for name in "ab")
@@ -174,6 +180,7 @@ def test_processes_on_other_hosts_are_restarted(network):
     np.testing.assert_array_equal(load_file(network.home / "runs/a/model.safetensors")["w"], 207)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "fault",
     [
@@ -210,6 +217,7 @@ def test_a_comparison_continues_without_repeating_a_finished_run(network, fault)
     assert re.search("vm0: .* cores?; vm1: .*; vm2: ", (network.home / "out/report.html").read_text())
 
 
+@pytest.mark.slow
 def test_the_runs_of_a_comparison_leave_no_files_for_each_other_on_any_host(network):
     own = 'assert not os.path.exists("result.txt"); open(f"{sys.argv[1]}/own", "x")\nrun.finish()'
     network.laptop.write({"train.py": SCRIPT.replace("run.finish()", own)})
@@ -236,6 +244,7 @@ open(f"part-{windlass.rank()}", "w").write(os.environ["TOKEN"])
     assert f"vm2 has written another version of result.txt, which is saved as {versions[2].name}" in errors
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ignored", ["*.pt*", pytest.param("", marks=pytest.mark.slow)])
 def test_a_checkpoint_of_the_script_reaches_the_other_hosts_before_they_start_again(network, ignored):
     checkpoints = """
@@ -324,6 +333,7 @@ def test_ranks_with_floating_addresses(network):
     finish(join(network, f"{MODEL} --servers 3", on=(0, 1, 1), coordinator="10.80.0.10"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("blocked", "workload"),
     [(0, PYTHON), pytest.param(1, f"{MODEL} --advertise vm1", marks=pytest.mark.slow)],

@@ -21,6 +21,7 @@ def hurry(network):
     (network.vms[0].home / "slow").unlink()
 
 
+@pytest.mark.slow
 def test_a_detached_comparison_outlives_its_command_and_has_the_model_of_an_attached_run(network):
     command = f"compare --modes sync,async --no-baselines --out out --detach {PYTHON}"
     first = start_slowly(network, command)

@@ -48,6 +48,7 @@ def test_hosts_get_this_build_once_whatever_else_they_have(network):
     network.assert_nothing_is_left()
 
 
+@pytest.mark.slow
 def test_a_host_with_another_platform_needs_a_wheel(network):
     add_program(network.vms[0], "uname", '[ "$1" = -m ] && echo other || echo Linux other')
 
@@ -76,6 +77,7 @@ def test_many_hosts_behind_a_jump_host_with_settings_for_interactive_logins(netw
     assert "MaxStartups" not in network.vms[0].sshd.output
 
 
+@pytest.mark.slow
 def test_the_setup_runs_in_each_login_shell(network):
     value, quoted = "it's \\ here!", r"""'it'\''s '\\' here'\!"""
     for vm, shell in zip(network.vms, ["bash", "fish", "tcsh"], strict=True):

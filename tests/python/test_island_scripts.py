@@ -206,6 +206,7 @@ def test_lightning_without_a_process_group_ends_with_the_remedy(workspace):
     assert "During handling" not in done.stderr
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize(
     ("mistake", "message"),
     [
@@ -225,6 +226,7 @@ def test_a_mistake_is_named(workspace, mistake, message):
     assert message in done.stderr and (done.returncode == 0) == (mistake == "no DDP")
 
 
+@pytest.mark.slow
 @requires("opacus")
 def test_opacus_accounts_for_every_step_and_reports_the_expected_examples_of_all_processes(workspace):
     source = """

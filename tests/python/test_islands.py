@@ -105,8 +105,9 @@ def loss_of(model):
 @pytest.mark.parametrize(
     ("kind", "mode"),
     [
-        *[("ddp", "sync"), ("fsdp", "sync"), ("fsdp", "diloco"), ("ddp", "fedavg")],
-        *(pytest.param(*pair, marks=pytest.mark.slow) for pair in [("ddp", "diloco"), ("fsdp", "fedavg")]),
+        *[("fsdp", "sync"), ("ddp", "fedavg")],
+        *(pytest.param(*pair, marks=pytest.mark.slow) for pair in [("ddp", "sync"), ("ddp", "diloco")]),
+        *(pytest.param("fsdp", mode, marks=pytest.mark.slow) for mode in ["diloco", "fedavg"]),
     ],
 )
 def test_two_workers_match_plain_pytorch_although_a_process_is_killed(workspace, kind, mode):
@@ -125,6 +126,7 @@ def test_two_workers_match_plain_pytorch_although_a_process_is_killed(workspace,
     assert mode == "sync" or workspace.summary()["examples"] == script.EPOCHS * script.EXAMPLES
 
 
+@pytest.mark.slow
 def test_a_sharded_model_is_evaluated_and_its_examples_are_counted(workspace):
     train(workspace, "", script.__file__, "fsdp", "evaluate", workers=1)
     summary = workspace.summary()

@@ -92,6 +92,7 @@ def test_fedavg_matches_a_plain_implementation(workspace):
         assert_close(load(workspace, f"{name}-1"), load(workspace, f"oracle-{oracle}"))
 
 
+@slow
 @pytest.mark.parametrize("mode", ["sync", pytest.param("async", marks=pytest.mark.slow)])
 def test_a_first_step_from_other_parameters_is_discarded(workspace, mode):
     source = """
@@ -177,6 +178,7 @@ def undisturbed(tmp_path_factory):
         return trial.result()
 
 
+@slow
 @pytest.mark.parametrize("fault", ["worker", *(pytest.param(f, marks=slow) for f in ["server", "sigterm"])])
 def test_a_loop_with_its_state_resumes_bitwise(workspace, undisturbed, fault):
     trial = restart_trial(workspace)
@@ -233,6 +235,7 @@ def test_gradients_on_several_devices_are_averaged_once(workspace):
     on_four_devices(workspace, "sharded_gradients", "mapped_gradients").run("--workers 2")
 
 
+@slow
 def test_local_steps_on_several_devices_copy_nothing_to_the_host(workspace):
     on_four_devices(workspace, "local_steps").run("--workers 2 --mode fedavg --sync-every 4")
 
@@ -246,6 +249,7 @@ def test_state_on_several_devices_is_restored_with_its_sharding(workspace, mode)
         assert all((array == 12).all() for array in trial.result().values())
 
 
+@slow
 def test_gradients_are_averaged_if_jax_platforms_omits_the_cpu(workspace):
     source = """
     import jax, jax.extend, jax.numpy as jnp

@@ -93,6 +93,7 @@ def peaks_until_exit(launcher):
     return peaks
 
 
+@pytest.mark.slow
 def test_a_script_may_load_for_longer_than_the_timeouts(workspace):
     flags = "--workers 2 --join-timeout 6 --rejoin-timeout 6 --restarts 2"
     workspace.train(SLOW_TO_LOAD.format(seconds="9 * windlass.rank()"), flags)
@@ -226,6 +227,7 @@ def test_every_node_checks_that_its_script_fits(workspace):
     assert re.search(r"needs at least .* of memory on this node \(1 worker of", second.finish(6).stderr)
 
 
+@pytest.mark.first(1)
 @on_linux
 @pytest.mark.parametrize("membership", ["fixed", "elastic"])
 def test_the_memory_of_a_round_does_not_grow_with_its_cohort(workspace, membership):

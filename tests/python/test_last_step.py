@@ -132,6 +132,7 @@ def coupled_steps(workspace):
     return finished["coupled_steps"], finished["steps"]
 
 
+@pytest.mark.first(3)
 @requires("torch")
 @pytest.mark.parametrize(
     ("flags", "loop", "form", "pushes"),
@@ -220,6 +221,7 @@ save(net.weight.detach())
     assert workspace.json("seen.json") == workspace.model()["weight"].ravel().tolist()
 
 
+@slow
 @requires("torch")
 def test_the_last_epoch_does_not_wait_for_a_worker_that_needs_a_round_to_return(workspace):
     # Worker 0 takes its last round without the other, and ends its epoch while that one is joining again.
@@ -267,6 +269,7 @@ def test_a_mean_after_an_epoch_of_async_has_the_values_of_that_epoch(workspace):
     train(workspace, "--mode async", TORCH + EPOCHS.replace("save(net.weight.detach())", mean))
 
 
+@slow
 @requires("keras", "jax")
 @pytest.mark.parametrize("flags", [f"{DILOCO} --sync-every 5", pytest.param("--mode async", marks=slow)])
 def test_keras_pools_the_last_validation_of_all_workers(workspace, flags):
@@ -278,6 +281,7 @@ def test_keras_pools_the_last_validation_of_all_workers(workspace, flags):
     train(workspace, flags, source + "assert history.history['val_loss'][-1] == -2, history.history")
 
 
+@slow
 @requires("torch")
 def test_an_elastic_run_does_not_wait_for_a_lost_worker(workspace):
     dies = EPOCHS.replace("step(inputs)", "step(inputs), windlass.rank() and os.kill(os.getpid(), 9)")

@@ -328,6 +328,7 @@ def interrupt_federation(workspace, flags):
     (workspace.path / "resumed").touch()
 
 
+@pytest.mark.slow
 def test_join_resumes_with_the_same_quorum_command(workspace):
     flags = "--servers 1 --mode fedavg --hosting fixed --quorum 2"
     interrupt_federation(workspace, flags)

@@ -67,7 +67,7 @@ def test_a_report_saves_the_warnings_that_it_does_not_print(workspace):
     assert any("[identical-batches]" in text for text in workspace.json("out/report.json")["warnings"])
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @requires("torch")
 @pytest.mark.parametrize(
     ("module", "workers", "problem"),

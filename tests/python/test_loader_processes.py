@@ -48,6 +48,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize("method", METHODS)
 def test_a_split_stream_shuffles_alike_and_keeps_its_seeds_by_rank(workspace, method):
     errors = workspace.train(STREAM.replace("METHOD", method), "--workers 2 --servers 1").stderr
@@ -85,6 +86,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.first(2)
 @pytest.mark.parametrize("method", METHODS)
 @pytest.mark.parametrize("has_group", [False, True], ids=["plain", "ddp"])
 def test_an_unchanged_script_gets_each_example_once_with_its_own_noise(workspace, method, has_group):

@@ -138,6 +138,7 @@ def test_a_scripts_metric_tunes_in_its_direction_and_stays_text(workspace):
     assert NAME not in page and "=&lt;i&gt; vs. time" in page and "flatters" not in done.stdout
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize(("command", "code"), [("train", 0), ("compare --modes sync,async", 2)])
 def test_an_unreported_metric_is_named(workspace, command, code):
     done = windlass(workspace, f"{command} --workers 1 --metric f1", *workspace.write(TUNED), "1", code=code)

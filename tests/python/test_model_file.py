@@ -32,7 +32,7 @@ def write_mnist_sample(directory):
     return arrays[0].reshape(-1, 784).astype(np.float32) / 255, arrays[1]
 
 
-@pytest.fixture(scope="module", params=["2nn", "cnn"])
+@pytest.fixture(scope="module", params=["2nn", pytest.param("cnn", marks=pytest.mark.slow)])
 def trained(request, tmp_path_factory):
     """A directory with the run `runs/mine`, some test data, and the accuracy from `windlass eval`."""
     with Workspace(tmp_path_factory.mktemp(request.param)) as workspace:

@@ -30,7 +30,7 @@ def child_named(launcher, name):
 
 @pytest.mark.ci
 @pytest.mark.skipif(not Path("/proc/self/task").exists(), reason="needs /proc")
-@pytest.mark.parametrize("mode", ["sync", "fedavg"])
+@pytest.mark.parametrize("mode", ["sync", pytest.param("fedavg", marks=pytest.mark.slow)])
 def test_four_threads_give_the_model_of_one_despite_a_killed_worker_and_server(workspace, mode):
     flags = f"--mode {mode} --workers 2 --servers 2 --replicas 1 --no-shared-memory --restarts 2 --"
     arguments = [*flags.split(), *workspace.write(SCRIPT)]

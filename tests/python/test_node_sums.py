@@ -118,6 +118,7 @@ def test_a_half_precision_all_reduce_sends_one_rounded_sum_per_node(network, wor
     assert 0.3 * MODEL_BYTES <= workspace.summary()["node_sum_bytes"] <= 0.7 * MODEL_BYTES
 
 
+@pytest.mark.slow
 @requires("torch")
 def test_ddp_scripts_send_one_sum_per_node(network, workspace, monkeypatch):
     monkeypatch.setenv("WINDLASS_NETWORK_THREADS", "3")
@@ -137,6 +138,7 @@ def test_ddp_scripts_send_one_sum_per_node(network, workspace, monkeypatch):
     assert MODEL_BYTES <= workspace.summary()["node_sum_bytes"] <= 4.1 * MODEL_BYTES
 
 
+@pytest.mark.slow
 @requires("torch")
 def test_half_precision_sums_take_two_bytes_and_every_shard_rounds_them_alike(network, workspace):
     # Node 0's sum would overflow. Its mean of 60,016 rounds to 60,032, and without that the result is 40,000.

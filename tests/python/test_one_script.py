@@ -53,6 +53,7 @@ def test_a_rehearsal_and_a_masked_study_agree_with_numpy(workspace, kind):
     assert "update_norms" not in workspace.summary("study")
 
 
+@pytest.mark.first(1)
 @kinds
 def test_a_comparison_ranks_all_federated_modes_by_the_same_callback(workspace, kind):
     flags = "--modes fedavg,fedbuff,fedasync --workers 3 --local-lr 0.08 --out out"

@@ -62,6 +62,7 @@ def kill_launcher(workspace, survivors, command, processes):
     until(lambda: not survivors(), seconds=30)
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize(
     ("source", "processes"),
     [
@@ -90,6 +91,7 @@ sys.exit(1)
     until(lambda: not survivors(), seconds=30)
 
 
+@pytest.mark.slow
 @requires("torch")
 def test_loader_processes_from_a_fork_server_end_with_their_script(workspace, survivors):
     source = """
@@ -133,6 +135,7 @@ def test_a_script_gets_sigterm_first(workspace, survivors):
 
 
 # Without its launcher, the second script fails in print(). That must not abort the run for the other node.
+@pytest.mark.first(1)
 @pytest.mark.parametrize("each_step", ["pass", "print('training', flush=True)"], ids=["silent", "printing"])
 def test_a_node_stops_training_while_the_run_continues(workspace, survivors, each_step):
     source = f"""

@@ -33,6 +33,7 @@ def test_no_worker_misses_a_round_of_diloco(workspace):
     np.testing.assert_allclose(workspace.model()["w"], 300, rtol=1e-4)
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize("flags", [DILOCO, "--servers 1 --mode async"], ids=["diloco", "async"])
 def test_a_script_that_cannot_skip_its_steps_resumes_after_its_training(workspace, flags):
     script = workspace.write("""

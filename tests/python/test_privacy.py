@@ -173,6 +173,7 @@ run.finish()
 """
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize("is_seeded", [False, True])
 def test_a_site_s_unseeded_generators_never_repeat_those_of_another_site_or_their_own(study, is_seeded):
     command = study.workspace.write(DRAWING.format(setup="np.random.seed(5)" if is_seeded else ""))
@@ -201,6 +202,7 @@ windlass.train_clients(fit, [np.zeros((2, 4, 2), np.float32)], clients=4, rounds
 """
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize("setup", ["", "random.seed(3); np.random.seed(3)"])
 def test_simulated_clients_draw_their_own_numbers_on_any_number_of_workers(workspace, setup):
     for workers in 1, 4:
@@ -248,6 +250,7 @@ windlass.train_clients(fit, [np.zeros(1)], clients=4, rounds=1)
 TORCH_GENERATOR = "import torch; g = [torch.Generator().manual_seed(0)]"
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize(
     ("setup", "draw", "is_repeated"),
     [

@@ -166,6 +166,7 @@ def test_transfers_stay_within_their_budgets(workspace):
         assert reported_losses(workspace, rank) == pytest.approx(record["losses"])
 
 
+@pytest.mark.first(1)
 @gpu
 @gpus.emulated_only
 @pytest.mark.parametrize(

@@ -312,6 +312,7 @@ def test_top_the_dashboard_and_its_metrics_show_the_tables(tmp_path):
         assert re.search(r'windlass_table_memory_bytes{run="run",table="item"} [1-9]', metrics)
 
 
+@pytest.mark.slow
 def test_items_with_a_few_lucky_ratings_are_not_recommended(workspace):
     rng = np.random.default_rng(0)
     popular = [(u, i, round(3 + i / 15 + rng.normal(0, 0.8), 1)) for u in range(1, 100) for i in range(20)]

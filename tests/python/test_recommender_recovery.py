@@ -73,6 +73,7 @@ def test_a_standby_takes_over(workspace, expected, server):
     assert Export(workspace.path / "run").bits() == expected
 
 
+@pytest.mark.slow
 def test_a_checkpoint_is_exported_and_resumed_on_more_servers(workspace, expected):
     run = start_until_checkpoint(workspace)
     run.send_signal(signal.SIGINT)

@@ -301,6 +301,7 @@ def test_in_diloco_the_killed_worker_rejoins_at_the_round_that_the_others_have_r
     assert_same_weights(trial)
 
 
+@pytest.mark.slow
 def test_a_run_resumed_from_an_older_checkpoint_repeats_the_steps_with_their_learning_rates(workspace):
     source = f"""{SETUP}
 import time

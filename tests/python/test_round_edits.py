@@ -117,7 +117,9 @@ def test_the_organizer_cannot_make_a_trainer_send_before_its_edit(study, source)
     [
         pytest.param(script(CLIP), "for epoch in", id="epochs"),
         pytest.param(KERAS, "model.fit(", id="keras", marks=[requires("keras"), pytest.mark.slow]),
-        pytest.param(LIGHTNING, "trainer.fit(", id="lightning", marks=requires("lightning")),
+        pytest.param(
+            LIGHTNING, "trainer.fit(", id="lightning", marks=[requires("lightning"), pytest.mark.slow]
+        ),
     ],
 )
 def test_a_site_whose_rounds_are_within_another_loop_sends_nothing(study, source, call):
@@ -149,6 +151,7 @@ def test_a_plain_loop_with_validate_is_refused_with_the_line_to_change(workspace
     assert not workspace.events("closed")
 
 
+@pytest.mark.slow
 def test_a_restarted_site_continues_although_its_initial_weights_are_not_seeded(study):
     crash = "if epoch == 2 and not os.path.exists('killed'): open('killed', 'w'); os.kill(os.getpid(), 9)"
     source = "import os" + script(f"{crash}\n    print(epoch, file=open('epochs', 'a'), flush=True)")
@@ -166,6 +169,7 @@ def test_a_rehearsal_that_validates_averages_the_clipped_updates(workspace, edit
     assert weight_of(workspace, "run") == 3 * np.mean([0.25, 0.5])
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize("edit", [CLIP, LOAD, f"if windlass.rank() == 0: {SCALE}"])
 def test_a_late_edit_that_differs_between_workers_is_an_error(workspace, edit):
     errors = workspace.train(script(edit), FEDAVG, code=5).stderr

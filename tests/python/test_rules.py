@@ -110,7 +110,7 @@ def test_a_failed_run_resumes_with_the_state_of_its_checkpoint(workspace, windla
     assert_close(pair(workspace), momentum_oracle(script["INITIAL"], mean_update))
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_built_in_model_trains_longer_or_from_its_plan(workspace, windlass):
     windlass(f"train --run-dir run --mode fedavg {BUILT_IN} --scale none --local-lr 1e-5 {RULE} --rounds 3")
     windlass(f"train --resume run {RULE} --rounds 5")
@@ -184,6 +184,7 @@ windlass.train_clients(lambda *_: ([[60], [60]], 1, {}), [np.zeros(1), np.zeros(
 """
 
 
+@pytest.mark.first(1)
 @pytest.mark.ci
 @pytest.mark.parametrize(("plan_format", "expected"), [(12, 60), (11, 90)])
 def test_momentum_moves_a_statistic_only_in_a_run_that_began_that_way(workspace, plan_format, expected):
@@ -206,6 +207,7 @@ def test_a_broken_rule_fails_the_run(workspace, windlass, body, message):
     assert "rules.py:momentum failed in round 1" in output and message in output
 
 
+@pytest.mark.first(1)
 @pytest.mark.ci
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
 def test_a_blocked_rule_and_its_child_end_with_the_run(workspace, windlass, number):

@@ -123,6 +123,7 @@ windlass.torch.finish(model)
 """
 
 
+@pytest.mark.first(1)
 @pytest.mark.ci
 @requires("torch")
 @pytest.mark.parametrize(
@@ -134,7 +135,7 @@ def test_a_first_forward_pass_without_a_loader_undoes_no_step(workspace, share, 
         assert workspace.model()["bias"].item() == pytest.approx(6)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @requires("keras", "torch")
 def test_keras_gets_valid_statistics(workspace):
     workspace.train(KERAS, "--mode async --workers 3")

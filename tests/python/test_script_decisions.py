@@ -44,6 +44,7 @@ for fold in range(2):
 """
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize("mode", ["sync", "async", pytest.param("fedavg", marks=slow)])
 def test_the_workers_split_alike_for_each_model_and_draw_their_own_numbers_for_its_steps(workspace, mode):
     first, second = on_workers(workspace, SPLITS, mode)
@@ -52,6 +53,7 @@ def test_the_workers_split_alike_for_each_model_and_draw_their_own_numbers_for_i
     assert not {draw for _, draws in first for draw in draws} & {d for _, draws in second for d in draws}
 
 
+@slow
 @pytest.mark.fresh_interpreter
 def test_generators_agree_if_pytorch_is_imported_after_windlass(workspace):
     source = "import random, numpy\nresult([random.Random().random(), numpy.random.default_rng().random()])\n"
@@ -204,6 +206,7 @@ for fold in range(2):
 """
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize(
     "condition", ["is_dry_run", "not model.weight.isfinite().all()", "limit is not None and epoch >= limit"]
 )
@@ -216,6 +219,7 @@ def test_a_schedule_that_was_left_alone_for_nothing_is_reported(workspace):
     assert results(done.stdout) == [26, 26] and "26 steps, where one process would take 50" in done.stderr
 
 
+@slow
 def test_a_corrected_schedule_survives_a_restart(workspace):
     source = """
     import windlass
@@ -255,6 +259,7 @@ for epoch in range(20):
 """
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize("is_scaled", [False, True])
 def test_in_sync_the_loss_and_the_decisions_on_it_are_those_of_the_joined_batches(workspace, is_scaled):
     source = DECISIONS.format(is_scaled=is_scaled, decisive="after", stops=True)
@@ -271,6 +276,7 @@ def test_the_workers_lower_their_learning_rates_together_on_their_own_losses(wor
     assert first == second and first[-1] < 0.01
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize("mode", MODES[1:])
 def test_the_workers_may_stop_after_different_epochs(workspace, mode):
     found = on_workers(workspace, DECISIONS.format(is_scaled=False, decisive="after", stops=True), mode)
@@ -309,6 +315,7 @@ def trained_rows(workspace, mode, bad=(), condition="not loss.isfinite()", data=
     return set(np.flatnonzero(found[0][0]))
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize(
     "bad",
     [[6], [8, 14, 20], [22], *(pytest.param(bad, marks=slow) for bad in ([24], [8, 10, 18]))],
@@ -320,6 +327,7 @@ def test_sync_trains_on_every_batch_that_has_no_nan(workspace, bad):
     }
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize(
     ("condition", "rows"),
     [("len(inputs) < 2", range(24)), ("index == 2", [*range(12), *range(18, 25)]), ("index > 2", range(18))],
@@ -328,6 +336,7 @@ def test_sync_may_skip_batches_by_their_size_or_number(workspace, condition, row
     assert trained_rows(workspace, "sync", condition=condition) == set(rows)
 
 
+@pytest.mark.first(2)
 @pytest.mark.parametrize(("data", "accumulation"), [("rows", 2), ("Stream()", 1)])
 @pytest.mark.parametrize("bad", [0, 8, pytest.param(14, marks=slow)])
 def test_accumulation_and_streams_lose_at_most_the_step_of_a_skipped_batch(
@@ -360,6 +369,7 @@ for kind in "one", "three", "object", "thread":
 """
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize(
     ("scheduler", "metric"), [("StepLR(optimizer, 2, 0.9)", ""), ("ReduceLROnPlateau(optimizer)", 1)]
 )
@@ -399,6 +409,7 @@ for kind in {kinds}:
 """
 
 
+@pytest.mark.first(2)
 @pytest.mark.parametrize(
     ("data", "accumulation", "is_by_batch", "workers", "seed"),
     [("rows", 2, False, 2, 0), ("Stream()", 1, False, 2, 0), ("rows", 2, True, 3, 0)]
@@ -428,6 +439,7 @@ def test_a_script_with_two_backward_passes_may_skip_a_batch_of_a_stream(workspac
     assert first == second and set(np.flatnonzero(first[0])) == set(range(25)) - {8, 9, 10, 11}
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize(("mode", "data"), [("sync", "rows"), ("sync", "Stream()"), ("async", "rows")])
 def test_a_script_may_skip_many_batches_at_the_start_of_an_epoch(workspace, mode, data):
     source = SKIPPING.format(bad=[], condition="index < 9", data=data, accumulation=1)

@@ -211,6 +211,7 @@ def test_commands_that_name_their_files_leave_what_one_process_leaves(workspace)
     assert "running the script again" not in workspace.log(1)
 
 
+@pytest.mark.slow
 def test_a_script_that_insists_on_a_new_directory_trains(workspace):
     source = """
     if os.path.exists("out"):
@@ -318,6 +319,7 @@ def test_libraries_read_what_a_worker_has_written_before_rank_0_has(workspace):
     assert [results(workspace.log(worker)) for worker in range(2)] == [[[[0]]], [[[1]]]]
 
 
+@pytest.mark.slow
 @requires("datasets")
 def test_a_dataset_is_mapped_after_the_training(workspace):
     source = """

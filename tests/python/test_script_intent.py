@@ -38,6 +38,7 @@ def train(workspace, flags, source, *arguments):
     return workspace.run(*command, python, "-m", "windlass", script, *arguments).stderr
 
 
+@pytest.mark.first(2)
 @pytest.mark.parametrize(
     ("flags", "form"),
     [
@@ -133,6 +134,7 @@ for epoch in range(3):
     assert model["weight"].tolist() == [[3] * 24] and model["bias"] <= 1
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize("flags", [ASYNC, FEDAVG, pytest.param(DILOCO, marks=slow)])
 def test_an_optimizer_with_its_own_copy_of_the_weights_retains_the_steps_of_others(workspace, flags):
     loop = """
@@ -152,6 +154,7 @@ for epoch in range(3):
     np.testing.assert_allclose(workspace.model()["weight"], 3, rtol=1e-5)
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize("second", ["True", "index % 4 == 1"], ids=["always", "sometimes"])
 def test_optimizers_that_share_a_backward_pass_share_an_exchange(workspace, second):
     loop = f"""
@@ -176,6 +179,7 @@ extra = endless()
 """
 
 
+@pytest.mark.first(2)
 @pytest.mark.parametrize(
     ("loop", "form"),
     [

@@ -54,6 +54,7 @@ def result(workspace, worker, run="run"):
     return weights, float(error)
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize(
     "mode",
     [
@@ -96,6 +97,7 @@ def test_the_parameters_of_the_run_replace_those_of_the_script(workspace):
     assert workspace.summary()["training_s"] > 0.4
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize(
     ("line", "message"),
     [
@@ -126,7 +128,7 @@ def test_training_continues_if_the_evaluator_fails(workspace):
     assert "name 'undefined' is not defined" in done.stderr
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_timed_local_steps_do_not_wait_for_a_dead_worker(workspace):
     # Worker 1 is slower, gets killed, and stays away until worker 0 has completed two more rounds.
     script = """
@@ -193,7 +195,7 @@ def test_an_elastic_run_may_finish_before_a_killed_worker_returns(workspace):
     assert workspace.model()["w"].tolist() == [4, 4]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_an_elastic_run_may_finish_while_a_restarted_worker_is_silent(workspace):
     script = """
     import os, signal, subprocess, time, numpy as np, windlass
@@ -298,7 +300,7 @@ sys.exit(windlass.rank() == 2)
 """
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_join_waits_for_a_script_that_outlasts_the_run_and_reports_its_failure(workspace):
     first, second, third = workspace.join(SLOW_EPILOGUE, "--mode fedavg", nodes=3)
     first.finish(), second.finish()

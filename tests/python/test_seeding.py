@@ -52,7 +52,7 @@ def test_draws_before_the_import_do_not_hide_a_seed(workspace, count):
 
 
 @requires("torch")
-@pytest.mark.ci
+@pytest.mark.slow
 def test_pytorch_gets_the_same_seed_before_and_after_the_import(workspace):
     later = "import windlass, importlib.util; importlib.util.find_spec('torch'); import torch"
     first, second = (draw(workspace, f"{s}; print(torch.rand(3))") for s in ("import torch, windlass", later))

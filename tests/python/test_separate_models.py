@@ -80,6 +80,7 @@ CORRECT = {
 }
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize("case", SEPARATE)
 def test_ranks_that_never_exchange_gradients_fail(workspace, case):
     setup, end = SEPARATE[case]
@@ -88,6 +89,7 @@ def test_ranks_that_never_exchange_gradients_fail(workspace, case):
     assert not (workspace.path / "run/model.safetensors").exists()
 
 
+@pytest.mark.first(3)
 @pytest.mark.parametrize("case", CORRECT)
 def test_other_ways_to_train_one_model_succeed(workspace, case):
     setup, end = CORRECT[case]

@@ -64,6 +64,7 @@ def text_of(result):
     return " ".join((result.stdout + result.stderr).split())
 
 
+@slow
 @requires("torch")
 def test_an_async_comparison_is_the_same_idle_and_under_load(workspace):
     flags = f"{CLUSTER} --modes async --no-baselines --metric loss --out out --metric-pattern".split()
@@ -81,6 +82,7 @@ def test_an_async_comparison_is_the_same_idle_and_under_load(workspace):
     assert run["staleness_mean"] > 1
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize("is_script", [False, pytest.param(True, marks=requires("torch"))])
 def test_sync_trains_the_model_of_a_real_run(workspace, is_script):
     flags, script = ("", script_of(workspace)) if is_script else (BUILT_IN, ())
@@ -89,6 +91,7 @@ def test_sync_trains_the_model_of_a_real_run(workspace, is_script):
     assert model_of(workspace, "simulated") == model_of(workspace, "real")
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize(
     "flags",
     [
@@ -235,6 +238,7 @@ def test_workers_that_cannot_fit_are_not_started(workspace):
     assert len(list(workspace.path.glob("started-*"))) == 1
 
 
+@slow
 @requires("torch")
 def test_a_run_does_not_continue_from_the_files_of_its_measurement(workspace):
     load = 'if os.path.exists("last.pt"):\n    net.load_state_dict(torch.load("last.pt"))\noptimizer ='
@@ -245,6 +249,7 @@ def test_a_run_does_not_continue_from_the_files_of_its_measurement(workspace):
     assert "has continued from last.pt" in error and "repeat the run with `--step-time const:" in error
 
 
+@slow
 @requires("torch")
 @pytest.mark.parametrize(
     ("flags", "arguments"),

@@ -124,6 +124,7 @@ def cases():
         yield pytest.param(kind, flags, seed, marks=marks, id=f"{kind}-{flags.replace(' ', '')}-{seed}")
 
 
+@pytest.mark.first(2)
 @pytest.mark.parametrize(("kind", "flags", "seed"), list(cases()))
 def test_every_update_is_within_the_limit_or_nothing_is_sent(study, kind, flags, seed):
     script = draw_script(kind, random.Random(f"{kind} {flags} {seed}"), is_clipped=seed % 3 != 1)

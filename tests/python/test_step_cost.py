@@ -54,7 +54,9 @@ FEW, MANY = 2, 52
     ("flags", "wrapping"),
     [
         ("--workers 2", ""),
-        ("--workers 1 --mode async --overlap --push-codec int8", "gradients"),
+        pytest.param(
+            "--workers 1 --mode async --overlap --push-codec int8", "gradients", marks=pytest.mark.slow
+        ),
         ("--workers 1 --nproc-per-worker 2", "fsdp"),
         *(
             pytest.param(*case, marks=pytest.mark.slow)

@@ -47,6 +47,7 @@ def train(workspace, flags, *, path, times, seconds, code=0):
     return done
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("replicas", [pytest.param(0, marks=pytest.mark.slow), 1])
 def test_servers_may_read_a_checkpoint_for_longer_than_the_timeouts(workspace, replicas):
     # Server 0 verifies both files, and then each server loads its own.

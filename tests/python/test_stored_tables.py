@@ -191,6 +191,7 @@ def test_a_partition_of_a_delta_table_is_rejected(workspace, windlass):
         assert "Delta Lake table" in errors and "\nhint: export its current rows" in errors
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize(
     "flags",
     [

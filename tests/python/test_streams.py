@@ -120,6 +120,7 @@ def assert_complete(epochs):
     assert [[int(value) for value in epoch] for epoch in epochs] == [ALL] * len(epochs)
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize(("flags", "setup"), SPLIT_SETTINGS)
 def test_noise_after_a_split_leaves_later_shuffles_alone(workspace, flags, setup):
     shuffle = "random.sample(list(np.random.permutation(torch.rand(6).multinomial(6).numpy())), 6)"
@@ -234,6 +235,7 @@ torch.nn.modules.module.register_module_forward_pre_hook(record)
 """
 
 
+@pytest.mark.first(1)
 @pytest.mark.ci
 @pytest.mark.parametrize(
     ("generator", "setup", "mode"),
@@ -269,7 +271,9 @@ if os.path.exists("killed"):
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("order", ["range(48)", "random.sample(range(48), 48)"])
+@pytest.mark.parametrize(
+    "order", [pytest.param("range(48)", marks=pytest.mark.slow), "random.sample(range(48), 48)"]
+)
 def test_persistent_processes_that_restart_report_only_an_order_that_can_change(workspace, order):
     stream = f"Stream(lambda: ({{'id': i}} for i in {order}[rank::2]))"
     script = SCRIPT.format(setup=GENERATORS + NO_PARTITION + KILLED + PROCESSES, datasets=stream)

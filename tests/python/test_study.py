@@ -120,7 +120,12 @@ def test_a_study_ends_when_its_sites_run_out_of_epochs_and_can_be_extended(study
 
 
 @pytest.mark.parametrize(
-    "remedy", ["arrival", pytest.param("revocation", marks=pytest.mark.slow), "more epochs"]
+    "remedy",
+    [
+        "arrival",
+        pytest.param("revocation", marks=pytest.mark.slow),
+        pytest.param("more epochs", marks=pytest.mark.slow),
+    ],
 )
 def test_a_site_without_epochs_is_not_counted_as_ready(study, remedy):
     server = study.start([0, 1, 2], "--rounds 3 --join-timeout 1 --rejoin-timeout 1")
@@ -144,6 +149,7 @@ def test_a_site_without_epochs_is_not_counted_as_ready(study, remedy):
     assert "out of epochs" not in sites[0].output
 
 
+@pytest.mark.slow
 def test_a_study_waits_for_a_site_that_its_quorum_needs_to_return_with_more_epochs(study):
     server = study.start([0, 1], "--rounds 3 --rejoin-timeout 10min")
     other, short = study.site(0), study.site(1, "--epochs 1")
@@ -154,6 +160,7 @@ def test_a_study_waits_for_a_site_that_its_quorum_needs_to_return_with_more_epoc
     study.assert_matches([[0, 1]] * 3, range(2))
 
 
+@pytest.mark.slow
 def test_a_combiner_returns_with_its_site(study):
     server = study.serve(f"{study.describe()} --sites 2 --quorum 1 --rounds 4")
     north = study.combiner("north", [1])
@@ -171,6 +178,7 @@ def test_a_combiner_returns_with_its_site(study):
     assert "s0 ran out" not in server.output and "ran out" not in other.output
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize(("scale", "shards"), [("1e9", 1), ("1e9", 3), ("nan", 3)])
 def test_a_bad_update_counts_as_a_dropout(study, scale, shards):
     described = study.describe(*SCRIPT, 0, "--ballast", 1000)
@@ -192,7 +200,9 @@ def test_one_of_two_sites_cannot_end_the_study_with_nan(study):
     assert server.output.count("rejected the update of s1") == 4
 
 
-@pytest.mark.parametrize(("flags", "other"), [("", "--scale nan"), ("--quorum 2", "")])
+@pytest.mark.parametrize(
+    ("flags", "other"), [("", "--scale nan"), pytest.param("--quorum 2", "", marks=pytest.mark.slow)]
+)
 def test_three_rounds_without_a_quorum_of_valid_updates_end_the_study(study, flags, other):
     server = study.start([0, 1], f"--rounds 10 {flags}")
     sites = [study.site(0, other), study.site(1, "--scale nan")]
@@ -201,7 +211,7 @@ def test_three_rounds_without_a_quorum_of_valid_updates_end_the_study(study, fla
     assert len(study.events("abandoned")) == 3 and not (study.path / "model.safetensors").exists()
 
 
-@pytest.mark.parametrize("rule", ["mean", "median", "trimmed:1"])
+@pytest.mark.parametrize("rule", [pytest.param("mean", marks=pytest.mark.slow), "median", "trimmed:1"])
 def test_robust_rules_survive_a_site_that_reverses_its_updates(study, rule):
     server = study.start(range(5), f"--rounds 8 --aggregate {rule}")
     finish(*(study.site(site, "--scale -10" * (site == 2)) for site in range(5)), server)
@@ -254,6 +264,7 @@ def test_a_study_with_error_feedback_learns_and_survives_a_restart(study):
     np.testing.assert_allclose(study.model()[0], site_script.oracle([[0, 1]] * 4)[-1][0], atol=0.01)
 
 
+@pytest.mark.slow
 def test_a_percentage_cannot_reach_the_target(study):
     server = study.start([0, 1, 2], "--rounds 3 --target 0.999")
     sites = [study.site(site, "--accuracy 10" * (site == 2)) for site in range(3)]

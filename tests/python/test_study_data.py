@@ -68,6 +68,7 @@ def test_the_rehearsal_pools_means_before_and_after_join(workspace):
     assert_pooled(workspace, [0, 1], over=[0, 1])
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize(
     ("call", "error"),
     [

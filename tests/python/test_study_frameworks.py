@@ -25,6 +25,7 @@ def final(study, site):
     return list(np.load(study.workspace.path / f"final-{site}.npz").values())
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize(("framework", "backend"), FRAMEWORKS)
 def test_sites_match_one_process_and_a_late_one_gets_the_same_model(study, monkeypatch, framework, backend):
     monkeypatch.setenv("KERAS_BACKEND", backend)

@@ -188,6 +188,7 @@ def test_a_site_says_which_kind_of_model_the_study_trains(study):
     finish(study.site(0), study.server)
 
 
+@pytest.mark.slow
 def test_the_start_waits_for_the_replacement_of_a_revoked_site(study):
     server = study.start([0, 1, 2], "--rounds 2")
     study.invite("s3")

@@ -138,6 +138,7 @@ def test_a_restarted_server_still_knows_the_usual_norm(study):
     study.assert_matches([[0], [], [0]], [0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_combiner", [pytest.param(False, marks=pytest.mark.slow), True])
 def test_a_restarted_server_waits_for_a_site_in_a_long_epoch(study, has_combiner):
     study.serve(f"{study.describe()} --sites 2 --quorum 1 --rounds 3 --rejoin-timeout 15")
@@ -167,6 +168,7 @@ def test_an_update_that_is_sent_again_stays_stale(study):
     assert [push["base"] for push in study.events("applied") if push["worker"] == 1] == [0]
 
 
+@pytest.mark.slow
 def test_a_restarted_combiner_reports_the_validation_of_its_open_round(study):
     server = study.serve(f"{study.describe()} --sites 1 --rounds 2")
     north = study.combiner("north", [0, 1])

@@ -155,6 +155,7 @@ def test_a_combiner_follows_the_runs_and_passes_on_the_best_model(study):
     assert "the combiner north" in rejected.stderr
 
 
+@pytest.mark.slow
 def test_a_late_site_with_hard_cases_neither_decides_the_best_model_nor_bends_the_curve(study):
     serve_counter(study, "--sites 1 --quorum 1 --rounds 4")
     study.invite("easy", "hard")
@@ -225,6 +226,7 @@ def test_a_site_without_the_metric_is_named_at_both_ends_and_in_the_report(study
     assert "All means omit lacking" in study.workspace.run("windlass", "report", "study", "--out", "r").stdout
 
 
+@pytest.mark.slow
 def test_the_model_files_are_what_the_site_validated_despite_sparse_pulls(study):
     script = study.workspace.write("""
         import numpy as np, windlass
@@ -272,6 +274,7 @@ def test_runs_of_a_built_in_model_disclose_their_batch_size_and_changed_classes(
     assert "10 in default; inf in full" in text
 
 
+@pytest.mark.slow
 def test_a_final_model_that_stays_the_best_survives_extensions_unchanged(study):
     script = study.workspace.write("""
         import numpy as np, windlass

@@ -35,6 +35,7 @@ def check(study, *flags, code=0, under=(), **env):
     return dict(re.findall(r"^(.+?) +(ok|failed)\b", done.stdout, re.MULTILINE)), done
 
 
+@pytest.mark.slow
 def test_a_proxy_that_drops_the_tunnel_every_two_seconds_changes_nothing(study):
     server = study.start([0, 1, 2], "--rounds 20")
     proxy = Proxy(study.workspace, study.address, lifetime=2)
@@ -234,6 +235,7 @@ def clock(offset):
     return ["faketime", "-m", "--exclude-monotonic", "-f", offset]
 
 
+@pytest.mark.slow
 @requires_commands("faketime")
 def test_a_wrong_clock_is_named_in_either_direction(study):
     def error_at(offset):

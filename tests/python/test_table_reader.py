@@ -51,6 +51,7 @@ def result_of(workspace, run):
     return workspace.summary(run)["test_loss"], windlass(workspace, f"predict {run} --data plain.csv").stdout
 
 
+@pytest.mark.first(1)
 @pytest.mark.ci
 @each_family
 def test_every_variant_gives_the_same_model_and_the_same_evaluation(workspace, flags):

@@ -44,6 +44,7 @@ def save_houses(path, rows=600):
     return label
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize("flags", ["--mode sync", "--mode async", "--mode fedavg", "--model fm:8"])
 def test_the_defaults_learn_a_wide_table(workspace, flags):
     label = save_houses(workspace.path / "a.csv")

@@ -23,6 +23,7 @@ ENDLESS_SCRIPT = """
 """
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize(
     ("key", "code"), [(b"q", 0), (b"\x03", 130), (None, 130)], ids=["q", "ctrl-c", "sigterm"]
 )

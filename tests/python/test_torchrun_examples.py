@@ -45,7 +45,13 @@ def documented_flags(name):
 
 
 @pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=requires(*EXAMPLES[name][0])) for name in EXAMPLES]
+    "name",
+    [
+        pytest.param(
+            name, marks=[requires(*modules), *[pytest.mark.slow] * (name not in ("trainer", "pipeline"))]
+        )
+        for name, (modules, *_) in EXAMPLES.items()
+    ],
 )
 def test_the_weights_are_those_of_torchrun(workspace, name):
     ranks.torchrun(workspace, 2, script(name))

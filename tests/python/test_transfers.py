@@ -214,8 +214,8 @@ def test_resnet_18_stays_within_its_budget(workspace, flags, waits, models):
         ("", "float32", 4, 1.06),
         ("", "bfloat16", 4, 1.1),
         ("--mode async", "float32", 4, 1.06),
-        ("--mode async", "bfloat16", 4, 1.1),
-        ("--mode async --in-flight 2", "float32", 4, 1.06),
+        pytest.param("--mode async", "bfloat16", 4, 1.1, marks=pytest.mark.slow),
+        pytest.param("--mode async --in-flight 2", "float32", 4, 1.06, marks=pytest.mark.slow),
         # Its default codec is int8.
         ("--mode diloco --sync-every 2", "float32", 2, 0.3),
         ("--mode fedavg --sync-every 2", "float32", 2, 1.06),

@@ -183,6 +183,7 @@ LINEAR = "LambdaLR(optimizer, lambda step: 1 - step / total)"
 EPOCH_LOOP = "for epoch in range(3):"
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize(
     ("order", "mode"),
     [
@@ -331,6 +332,7 @@ def test_a_factor_scales_the_steps_of_a_trainer(workspace, source):
     assert trials == pytest.approx({factor: 1 + (factor - 3) ** 2 for factor in trials}, rel=1e-4)
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize("steps", [0, 3])
 def test_an_error_of_the_script_stops_a_comparison_and_is_shown_once(workspace, steps):
     source = f"for _, batch in zip(range({steps}), loader): step(*batch)\n" if steps else ""

@@ -109,6 +109,7 @@ trainer.validate(Model(), loader(held_out))
 """
 
 
+@pytest.mark.first(1)
 @requires("lightning")
 @pytest.mark.parametrize("is_island", [False, True])
 def test_only_the_validation_data_of_lightning_s_fit_counts(workspace, is_island):

@@ -54,11 +54,12 @@ def sheet(workspace, name="report.csv"):
     ("row", "flags", "cause", "step"),
     [
         ("async", "--link-rate 20mbit", "over a slow link", "--set async:push-codec=int8"),
-        (
+        pytest.param(
             "sync",
             "--slow-workers 1 --slow-factor 8",
             "a straggler (worker 3)",
             "--set sync:backup=1",
+            marks=pytest.mark.slow,
         ),
         pytest.param(
             "fedavg",
@@ -98,6 +99,7 @@ def test_among_modes_with_the_same_cause_the_step_is_for_the_fastest(workspace):
     assert "differ in push-codec (int8 in async) and pull-codec" in report["warnings"][0]
 
 
+@pytest.mark.slow
 def test_a_model_that_is_too_small_stays_on_one_machine(workspace):
     cluster = "--workers 4 --step-time const:100us --link-rate 1gbit --link-latency 1ms"
     output, report = compare(workspace, f"{CLUSTER} --modes sync,async {cluster}")
@@ -108,6 +110,7 @@ def test_a_model_that_is_too_small_stays_on_one_machine(workspace):
     assert alone["wire_bytes_up"] == alone["wire_bytes_down"] == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("values", ["1,4", pytest.param("2,4", marks=pytest.mark.slow)])
 def test_one_worker_is_the_only_row_at_1_and_the_unit_of_every_speedup(workspace, values):
     compare(workspace, f"{CLUSTER} --modes sync,async --step-time const:5ms --vary workers={values}")
@@ -132,12 +135,14 @@ def test_one_worker_is_trained_once_for_all_link_rates_and_competes_at_each(work
     assert workspace.json("again/report.json")["verdict"] == report["verdict"]
 
 
+@pytest.mark.slow
 def test_skew_is_measured_for_each_partition_of_a_sweep(workspace):
     flags = f"{CLUSTER} {FAST} --modes fedavg --epochs 0.02 --local-steps 1 --clients 10 --no-baselines"
     _, report = compare(workspace, f"{flags} --vary partition=iid,shards:2,dirichlet:10000")
     assert [mode["is_skewed"] for mode in report["modes"]] == [False, True, False]
 
 
+@pytest.mark.slow
 def test_an_early_target_is_crossed_between_two_close_evaluations(workspace):
     _, report = compare(workspace, "--modes async --workers 1 --model softmax --epochs 2 --target 0.8")
     run = run_of(report, "async")
@@ -162,6 +167,7 @@ def test_the_parts_of_a_real_run_add_up_to_its_time(workspace, flags, delay, lar
     assert [text.split()[0] for text in run_of(report, "sync")["software"]] == ["Python", "torch"]
 
 
+@pytest.mark.slow
 @requires("playwright")
 @pytest.mark.skipif(shutil.which("chromium") is None, reason="chromium is not installed")
 def test_figures_can_be_saved_and_numbers_keep_their_labels_on_a_phone(workspace):

@@ -189,6 +189,7 @@ def test_identical_batches_are_recorded_even_if_the_warning_is_silenced(workspac
     assert workers and len(workers) == len(set(workers))
 
 
+@pytest.mark.first(1)
 @requires("torch")
 @pytest.mark.parametrize("mode", ["sync", "softsync"])
 def test_an_unchanged_script_gets_hints_that_it_can_follow(workspace, mode):
@@ -223,6 +224,7 @@ def test_an_unchanged_script_that_splits_its_stream_gets_no_warning(workspace):
     assert "warning" not in errors and workspace.summary()["examples"] == 48
 
 
+@pytest.mark.first(1)
 @requires("torch")
 @pytest.mark.ci
 @pytest.mark.parametrize("compiled", ["model", "loss_of"])
@@ -359,6 +361,7 @@ def test_keras(workspace):
     assert errors.count("[identical-batches]") == 1
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize(
     ("sizes", "warning"),
     [

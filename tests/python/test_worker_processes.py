@@ -127,6 +127,7 @@ def test_a_missing_program_or_variable_is_explained(workspace):
     assert "`--nproc-per-worker N`" in workspace.train("import os\nos.environ['RANK']", code=5).stderr
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize(
     ("victim", "name"),
     [
@@ -176,6 +177,7 @@ def test_an_error_fails_the_worker_and_ends_its_other_processes(workspace, survi
     assert ranks(workspace.path) == [0, 1] and not survivors()
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize("target", ["launcher", "group"])
 def test_each_process_gets_one_sigterm(workspace, survivors, target):
     source = """
@@ -197,6 +199,7 @@ os._exit(0)
     assert sorted((workspace.path / "signals").read_text().split()) == expected
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize("source", ["hang()", "hang(index or join())"], ids=["before joining", "joined"])
 def test_no_process_outlives_a_killed_launcher(workspace, survivors, source):
     launcher = start(workspace, START + source)

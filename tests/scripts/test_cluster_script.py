@@ -71,6 +71,7 @@ def start(tmp_path):
         cluster.process.wait()
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize(
     ("mode", "flags"),
     [("sync", ["--epochs=0.3"]), ("async", ["--epochs=0.3"]), ("fedavg", ["--clients=50", "--rounds=3"])],
@@ -150,6 +151,7 @@ def test_the_documented_script_fails_if_a_process_does(tmp_path, page, failing):
     assert done.returncode == (9 if failing else 0), done.stderr
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize(("send", "number"), [(os.killpg, signal.SIGINT), (os.kill, signal.SIGTERM)])
 def test_an_interrupt_stops_every_process(start, send, number):
     cluster = start(*ENDLESS)
@@ -158,6 +160,7 @@ def test_an_interrupt_stops_every_process(start, send, number):
     cluster.finish(130)
 
 
+@pytest.mark.first(1)
 @pytest.mark.parametrize(
     "identity", [pytest.param("server-1.pem", marks=pytest.mark.slow), "worker-1.pem", "observer.pem"]
 )
