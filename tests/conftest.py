@@ -2,7 +2,7 @@
 
 pytest          # the quick tier
 pytest --ci     # also the tests marked `ci`
-pytest --all    # also the tests marked `slow`, the cases beyond `first`, and every script in a fresh interpreter
+pytest --all    # also the tests marked `slow`, and every script in a fresh interpreter
 """
 
 import collections

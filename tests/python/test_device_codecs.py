@@ -26,7 +26,7 @@ model.register_buffer("running_mean", torch.zeros(5))
 model.to(device, getattr(torch, dtype))
 trained = list(model)[:-1]
 optimizer = torch.optim.SGD(trained, 0.125)
-windlass.torch.join(model, optimizer, **({"share": share} if share else {}))
+windlass.torch.join(model, optimizer, **{"": {}, "overlap": {"overlap": True}}.get(share, {"share": share}))
 for step in windlass.steps(12):
     if step == 6:
         before = fakegpu.counters()
@@ -85,6 +85,7 @@ def train(workspace, flags, device, dtype, share="", **variables):
                 ("--push-codec int8 --pull-codec int8", "float32", "", 1.0625, 1.0625),
                 ("--push-codec topk:5%", "float32", "", 4, 4),
                 ("", "bfloat16", "gradients", 2, 2),
+                ("--push-codec int8 --pull-codec int4", "float32", "overlap", 1.0625, 0.5625),
                 (f"{ALONE} --overlap", "bfloat16", "gradients", 2, 2),
                 (f"{ALONE} --overlap", "float32", "gradients", 4, 4),
                 (
