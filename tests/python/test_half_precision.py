@@ -73,8 +73,10 @@ def loss(workspace, run):
     ],
 )
 def test_each_tensor_of_a_mixed_model_travels_in_its_own_type(workspace, flags):
-    # DiLoCo pushes int8 by default.
-    workspace.train(JOINED, f"--workers 2 {flags}" + " --push-codec native" * ("diloco" in flags))
+    # DiLoCo sends int8 by default.
+    workspace.train(
+        JOINED, f"--workers 2 {flags}" + " --push-codec native --pull-codec native" * ("diloco" in flags)
+    )
     workspace.train(JOINED, f"--workers 2 {flags} {F32}", run="f32")
     assert all(0.55 < share < 0.75 for share in shares_of_bytes(workspace))
     if flags == "--mode sync":

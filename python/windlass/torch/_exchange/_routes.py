@@ -20,7 +20,7 @@ from ..._windlass import Client
 from .. import _buckets
 from .._codecs import Coding, OnDevice, has_room, has_twin, part_of, places_of
 from .._compat import copy_each, owns_memory, unflattened
-from .._transfer import DownloadQueue, PinnedMemory, QueuedWork, uploaded
+from .._transfer import DownloadQueue, PinnedMemory, Producers, uploaded
 from ._flat import GradientLayout, flatten
 
 is_sparse = operator.attrgetter("is_sparse")
@@ -186,7 +186,7 @@ class DeviceRoute(Route):
         self._loss = torch.from_numpy(loss.view(np.float32))
         hosts = [torch.from_numpy(part[:size]) for part, size in zip(parts, (*sent, *means), strict=True)]
         self._hosts = list(zip(hosts[: len(sent)], hosts[len(sent) :], strict=True))
-        self._queue, self._uploads = DownloadQueue(), QueuedWork([])
+        self._queue = DownloadQueue()
         # The number of buckets that have arrived, which is negative while the loss has not.
         self._arrived = 0
         self._carried: Any = None
@@ -201,7 +201,6 @@ class DeviceRoute(Route):
         return all(has_room(device, own, 2, workers, work) for device, own in sizes.items())
 
     def begin(self, loss: Loss | None) -> None:
-        self._uploads.wait_unless_done()
         self._queue, self._arrived, self.loss = DownloadQueue(), 0, loss
         if isinstance(loss, Tensor):
             # The loss arrives with the first gradients, which saves a wait for the GPU.
@@ -238,4 +237,5 @@ class DeviceRoute(Route):
     def end(self) -> None:
         self._memory.after_exchange()
         self._carried = self.residual = None
-        self._uploads = QueuedWork(self._first_parameters)
+        # The next downloads must not overwrite the means before those have been uploaded.
+        Producers(*self._first_parameters).mark_ready()
