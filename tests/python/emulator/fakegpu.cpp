@@ -138,18 +138,38 @@ struct Transfer {
   char* data;
   std::string bytes;
   bool is_download;
+  bool is_awaited = false;  // Whether a stream has waited for another since this copy began.
 };
 auto& in_flight = *new std::vector<Transfer>;
+
+void complete(const Transfer& t) {
+  if (t.is_download) memcpy(t.data, t.bytes.data(), t.bytes.size());
+  TORCH_CHECK(!memcmp(t.data, t.bytes.data(), t.bytes.size()), "fakegpu: pinned memory changed during a non-blocking copy");
+}
+
+void await_transfers() {
+  std::lock_guard guard(lock);
+  for (auto& t : in_flight) t.is_awaited = true;
+}
+
+// A download may overwrite the source of an upload that its stream has waited for.
+void complete_awaited_uploads(const char* data, size_t size) {
+  std::lock_guard guard(lock);
+  auto precedes = [&](const Transfer& t) {
+    return t.is_awaited && !t.is_download && t.data < data + size && data < t.data + t.bytes.size();
+  };
+  for (auto& t : in_flight) {
+    if (precedes(t)) complete(t);
+  }
+  in_flight.erase(std::remove_if(in_flight.begin(), in_flight.end(), precedes), in_flight.end());
+}
 
 void complete_transfers() {
   std::vector<Transfer> transfers;
   // Another thread's synchronization must not return before these copies are complete.
   std::lock_guard guard(lock);
   transfers.swap(in_flight);
-  for (auto& t : transfers) {
-    if (t.is_download) memcpy(t.data, t.bytes.data(), t.bytes.size());
-    TORCH_CHECK(!memcmp(t.data, t.bytes.data(), t.bytes.size()), "fakegpu: pinned memory changed during a non-blocking copy");
-  }
+  for (auto& t : transfers) complete(t);
 }
 
 void synchronize(int64_t bytes = 0) {
@@ -169,6 +189,7 @@ void copy(const Tensor& to, const Tensor& from, bool non_blocking) {
   }
   bool is_async = host.is_cpu() && non_blocking && host.is_contiguous() && is_pinned(host.const_data_ptr());
   if (host.is_cpu() && !is_async && (to.is_cpu() || !non_blocking)) synchronize(host.nbytes());
+  if (is_async && to.is_cpu()) complete_awaited_uploads(static_cast<char*>(host.data_ptr()), host.nbytes());
   on_host(to).copy_(on_host(from));
   if (is_async) {
     std::lock_guard guard(lock);
@@ -328,7 +349,7 @@ struct Guard final : c10::impl::DeviceGuardImplInterface {
   Stream getStreamFromGlobalPool(Device device, bool) const override { return stream(device, ++last_stream); }
   Stream exchangeStream(Stream s) const override { return stream(s.device(), std::exchange(streams[s.device_index()], s.id())); }
   void record(void** event, const Stream&, DeviceIndex, c10::EventFlag) const override { *event = &lock; }
-  void block(void*, const Stream&) const override {}
+  void block(void*, const Stream&) const override { await_transfers(); }
   bool queryEvent(void*) const override { return complete_transfers(), true; }
   bool queryStream(const Stream&) const override { return complete_transfers(), true; }
   void synchronizeStream(const Stream&) const override { synchronize(); }
