@@ -220,6 +220,51 @@ def test_sync_exchanges_gradients_during_the_backward_pass(workspace, device, wr
     train(workspace, flags, "script.py", device, wrapping, str(not flags))
 
 
+UNUSUAL_SHARDED = """
+import copy, sys, torch, torch.distributed as dist, windlass.torch
+from torch import nn
+from torch.distributed.fsdp import fully_shard
+
+dist.init_process_group("gloo")
+torch.manual_seed(0)
+reference = nn.Sequential(shared := nn.Linear(401, 401), nn.Linear(401, 401), shared)
+reference.register_buffer("cache", torch.zeros(3))
+model, steps = copy.deepcopy(reference), torch.randn(4, 2, 2, 3, 401)
+mesh = dist.init_device_mesh("cpu", (2,))
+for module in model[0], model[1], model:
+    fully_shard(module, mesh=mesh)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+for batches in steps:
+    reference(batches).square().mean().backward()
+    with torch.no_grad():
+        for parameter in reference.parameters():
+            parameter -= 0.1 * parameter.grad
+    reference.zero_grad()
+windlass.torch.join(model, optimizer)
+for step, batches in enumerate(steps):
+    model(batches[windlass.rank(), dist.get_rank()]).square().mean().backward()
+    if step == 2 and sys.argv[1] == "resized":
+        model.cache = torch.ones(5)
+    optimizer.step()
+    optimizer.zero_grad()
+windlass.torch.finish(model)
+for found, expected in zip(model.parameters(), reference.parameters()):
+    torch.testing.assert_close(found.full_tensor(), expected)
+"""
+
+
+def test_a_sharded_module_may_be_called_twice_in_a_step(workspace):
+    workspace.write(UNUSUAL_SHARDED)
+    train(workspace, "", "script.py", "shared")
+
+
+@pytest.mark.slow
+def test_a_resized_buffer_of_a_sharded_model_is_named(workspace):
+    workspace.write(UNUSUAL_SHARDED)
+    done = train(workspace, "--mode async", "script.py", "resized", code=5)
+    assert "the shape of cache has changed" in done.stderr
+
+
 SHARDED = """
 import json, os, sys, fakegpu, torch, torch.distributed as dist, windlass.torch
 from torch import nn

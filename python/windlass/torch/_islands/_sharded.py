@@ -8,7 +8,7 @@ from torch import Tensor
 
 from ..._state import _tree
 from ..._state._layout import Flat, FlatLayout
-from ..._state._packer import Correction, Packer, joined
+from ..._state._packer import Correction, Packer, joined, resized
 from ..._windlass import Client
 from .. import _buckets, _compat, _transfer
 from .._codecs import has_room
@@ -26,6 +26,10 @@ class ShardedPacker(Packer):
     def __init__(self, replica: "IslandReplica", layout: FlatLayout, indices: Mapping[str, int]) -> None:
         super().__init__(replica, layout, indices)
         self._places = [layout.slices[index] for index in indices.values()]
+        lengths = _buckets.lengths_of(replica.tensors_named(indices))
+        for name, length, place in zip(indices, lengths, self._places, strict=True):
+            if length != place.stop - place.start:
+                raise resized(name)
         # The spans of each bucket, by its first tensor.
         self._spans: dict[int, list[slice]] = {}
 
