@@ -52,7 +52,7 @@ def test_collectives_agree_with_gloo(workspace, size, flags, repetitions, device
                 )
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.fresh_interpreter
 def test_the_variables_are_those_of_torchrun(workspace):
     script = ranks.write(workspace, "dist.init_process_group('gloo'); record(**os.environ); dist.barrier()")

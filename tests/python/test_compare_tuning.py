@@ -64,7 +64,7 @@ def test_later_searches_start_from_the_first_and_the_best_trials_are_the_reporte
         assert workspace.run(*command, *script, "{lr}").stderr.count("(cached)") == 12
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize(("flags", "lr"), [pytest.param("", 2, marks=pytest.mark.slow), ("--target 0.8", 3)])
 def test_a_target_makes_the_search_prefer_the_fastest_learning_rate(workspace, flags, lr):
     source = """

@@ -244,7 +244,7 @@ open(f"part-{windlass.rank()}", "w").write(os.environ["TOKEN"])
     assert f"vm2 has written another version of result.txt, which is saved as {versions[2].name}" in errors
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("ignored", ["*.pt*", pytest.param("", marks=pytest.mark.slow)])
 def test_a_checkpoint_of_the_script_reaches_the_other_hosts_before_they_start_again(network, ignored):
     checkpoints = """

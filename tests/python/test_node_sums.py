@@ -118,7 +118,7 @@ def test_a_half_precision_all_reduce_sends_one_rounded_sum_per_node(network, wor
     assert 0.3 * MODEL_BYTES <= workspace.summary()["node_sum_bytes"] <= 0.7 * MODEL_BYTES
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @requires("torch")
 def test_ddp_scripts_send_one_sum_per_node(network, workspace, monkeypatch):
     monkeypatch.setenv("WINDLASS_NETWORK_THREADS", "3")

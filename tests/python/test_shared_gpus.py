@@ -34,7 +34,7 @@ def test_ddp_opens_the_gpu_at_its_local_rank(workspace, gpu_count, workers):
     assert train(workspace, source, gpu_count, workers)[0]["weight"] == pytest.approx(1 - workers)
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize(("gpu_count", "workers"), [(1, 2), pytest.param(2, 3, marks=pytest.mark.slow)])
 @requires("lightning")
 def test_lightning_prepares_its_data_once(workspace, gpu_count, workers):

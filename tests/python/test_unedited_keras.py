@@ -90,7 +90,7 @@ def test_sync_matches_one_process_for_every_kind_of_data(workspace, monkeypatch,
         np.testing.assert_allclose(results(workspace.log(worker)), results(plain.stdout), rtol=1e-4)
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("backend", [SLOW_JAX, TORCH, TENSORFLOW])
 def test_a_factor_equals_scaling_the_learning_rate_in_the_script(workspace, monkeypatch, backend):
     monkeypatch.setenv("KERAS_BACKEND", backend)

@@ -135,7 +135,7 @@ def test_one_worker_is_trained_once_for_all_link_rates_and_competes_at_each(work
     assert workspace.json("again/report.json")["verdict"] == report["verdict"]
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_skew_is_measured_for_each_partition_of_a_sweep(workspace):
     flags = f"{CLUSTER} {FAST} --modes fedavg --epochs 0.02 --local-steps 1 --clients 10 --no-baselines"
     _, report = compare(workspace, f"{flags} --vary partition=iid,shards:2,dirichlet:10000")
@@ -167,7 +167,7 @@ def test_the_parts_of_a_real_run_add_up_to_its_time(workspace, flags, delay, lar
     assert [text.split()[0] for text in run_of(report, "sync")["software"]] == ["Python", "torch"]
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @requires("playwright")
 @pytest.mark.skipif(shutil.which("chromium") is None, reason="chromium is not installed")
 def test_figures_can_be_saved_and_numbers_keep_their_labels_on_a_phone(workspace):
